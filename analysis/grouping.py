@@ -337,7 +337,8 @@ def loss_columns(runs: pd.DataFrame) -> list[str]:
     """Return the columns that determine what the loss measures: the `loss` section, and the units of its targets."""
     names = [str(name) for name in runs.columns if str(name).split(".")[:2] == ["config", "loss"]]
     if "config.loss.name" in runs and _STANDARDIZE_COLUMN in runs:
-        custom = runs[runs["config.loss.name"].notna()]  # the task's own loss is always in the targets' units
+        is_custom = runs["config.loss.name"].notna() & (runs["config.loss.name"] != "relative_l2")
+        custom = runs[is_custom]  # a built-in loss is always in the targets' units
         names += [_STANDARDIZE_COLUMN] * varies_within(custom, _STANDARDIZE_COLUMN, names)
     return names
 

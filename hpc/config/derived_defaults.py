@@ -31,6 +31,7 @@ from structlearn.hpc.config.default_sets import active_rules, restore_earlier_de
 from structlearn.hpc.config.dotted_keys import replace_dotted_key
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import known_steps
+from structlearn.hpc.config.sections.custom_code import RELATIVE_L2
 from structlearn.hpc.config.sections.data import SMALL_IMAGES, CustomData, InMemoryImages, SequenceFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.evaluation import (
@@ -103,6 +104,7 @@ ASSUMED_EVERY_STEPS: Final = 100
 """The steps between two evaluations of a run whose length follows from the size of its model."""
 SCALE_FREE_LOSSES: Final = frozenset(
     {"torch.nn:MSELoss", "torch.nn:L1Loss", "torch.nn.functional:mse_loss", "torch.nn.functional:l1_loss"}
+    | {RELATIVE_L2}
 )
 """Losses that mean the same for standardized targets. Others may need the raw targets: labels, counts or fractions."""
 LANGUAGE_MODEL_HEADS: Final = ("ForCausalLM", "ForMaskedLM", "LMHeadModel")
@@ -396,14 +398,15 @@ def pass_targets_to_custom_loss(config: Config, _given: Collection[str]) -> Mapp
     data = config.data
     if not isinstance(data, CustomData) or data.encode_targets or data.standardize_targets:
         return {}
-    takes_them_as_given = config.task is not None or (config.loss is not None and not config.loss.align)
+    takes_them_as_given = config.task is not None or (config.loss is not None and not config.loss.is_aligned)
     return {"data.convert_targets": False, "data.encode_targets": False} if takes_them_as_given else {}
 
 
 @_rule
 def standardize_only_for_built_in_code(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
     """Leave a regression's targets as they are for a custom model, `loss` or `task` (`data.standardize_targets`)."""
-    is_custom = isinstance(config.model, CustomModel) or config.loss is not None or config.task is not None
+    has_custom_loss = config.loss is not None and not config.loss.is_built_in
+    is_custom = isinstance(config.model, CustomModel) or has_custom_loss or config.task is not None
     return {STANDARDIZE_KEY: False} if is_custom and _may_be_regression(config) else {}
 
 
@@ -442,6 +445,18 @@ def cosine_by_step_in_one_epoch(config: Config, _given: Collection[str]) -> Mapp
     """Let `cosine` fall after every step (`schedule.interval`) in a run of one epoch, where it would never fall."""
     applies = isinstance(config.schedule, CosineSchedule) and config.length_key == "epochs" and config.epochs == 1
     return {INTERVAL_KEY: "step"} if applies else {}
+
+
+@_rule
+def layer_norm_for_partition(config: Config, given: Collection[str]) -> Mapping[str, Any]:
+    """With `data.partition`, give a new built-in model `norm: layer` in place of its BatchNorm, unless it is pruned."""
+    # A rank's batch statistics are those of its own classes. Random shares are the control, so they get the same model.
+    model = config.model
+    if config.data.partition is None or isinstance(model, CustomModel) or model.weights is not None:
+        return {}
+    needs_batch_norm = config.pruning.name != "none" or any(each.name == "bn_lasso" for each in config.penalties)
+    applies = effective_norm(model) == "batch" and "model.batch_norm" not in given and not needs_batch_norm
+    return {"model.norm": "layer"} if applies else {}
 
 
 def is_language_model(config: Config) -> bool:

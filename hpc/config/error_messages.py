@@ -105,6 +105,7 @@ def _format_problem(problem: Any, key: str, owner: Any, leaf: str, *, takes_auto
             message = (
                 f"got {given}; {kind} of your own {'are' if kind == 'data' else 'is'} written package.module:function"
             )
+            message += "; the built-in one is relative_l2" if key == "loss.name" else ""
         case _:
             message = f"got {given}; {_expectation(problem, takes_auto=takes_auto)}"
     return f"{key}: {message}"

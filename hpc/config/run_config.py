@@ -4,7 +4,7 @@ from copy import copy
 from dataclasses import replace
 from typing import Annotated, Final, Literal
 
-from pydantic import AfterValidator
+from pydantic import AfterValidator, BeforeValidator
 
 from structlearn.arguments.used_values import OFF, IfNull
 from structlearn.hpc.config.default_sets import (
@@ -21,6 +21,7 @@ from structlearn.hpc.config.sections.loggers import LoggersConfig
 from structlearn.hpc.config.sections.lr_schedule import ConstantSchedule, ScheduleConfig
 from structlearn.hpc.config.sections.metrics import MetricConfig, MonitorConfig
 from structlearn.hpc.config.sections.model import Mlp, ModelConfig
+from structlearn.hpc.config.sections.named_unions import name_to_section
 from structlearn.hpc.config.sections.optimizer import OptimizerConfig, Sgd, custom_optimizers
 from structlearn.hpc.config.sections.pruning import (
     NoPruning,
@@ -77,9 +78,11 @@ class Config:
     """A task of your own, which computes the loss from the model and a batch; null: the model's own loss if it returns
     one, else that of `data.task`.
     """
-    loss: Annotated[Loss | None, IfNull(reason="the task or the model computes it")] = None
+    loss: Annotated[
+        Loss | None, BeforeValidator(name_to_section), IfNull(reason="the task or the model computes it")
+    ] = None
     """The loss that is minimized and recorded in all evaluations; null: the task's own, which is cross-entropy or the
-    mean squared error.
+    mean squared error. A name alone stands for a section without other keys: `loss: relative_l2`.
     """
     optimizer: OptimizerConfig = Sgd()
     """The update rule. A new run that names none gets `auto`, with these exceptions, which it reports:
@@ -249,6 +252,8 @@ class Config:
         for key in ("regularizers", "callbacks", "metrics"):
             sections |= {f"{key}.{number}": each for number, each in enumerate(getattr(self, key))}
         sections |= {"exchange": self.exchange, "data.partition": self.data.partition}
+        if self.loss is not None and self.loss.is_built_in:
+            del sections["loss"]
         named = {key: each for key, each in sections.items() if isinstance(each, CustomSection)}
         return {**named, **custom_optimizers(self.optimizer), **custom_pruning_sections(self.pruning)}
 

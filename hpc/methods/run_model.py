@@ -4,7 +4,7 @@ import logging
 import operator
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -24,8 +24,10 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength, with_known_steps
 from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.config.sections.tokens import TokensPerParameter
+from structlearn.hpc.config.user_code import call_user_function
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import FixedBatches, saliency_batch_indices
+from structlearn.hpc.data.field_layout import TARGET_AXIS_KEY
 from structlearn.hpc.data.trees.tree_hash import hash_tree
 from structlearn.hpc.exchange.sync_batch_norm import prepare_local_passes
 from structlearn.hpc.methods.build_model import describe_modes, init_weights
@@ -38,8 +40,9 @@ from structlearn.hpc.methods.build_training import (
     configured_methods,
 )
 from structlearn.hpc.methods.changed_attributes import owners_in
-from structlearn.hpc.methods.code_change_probe import probe_model
+from structlearn.hpc.methods.code_change_probe import has_long_sample, probe_model
 from structlearn.hpc.methods.custom_pruning import load_pruning_method
+from structlearn.hpc.methods.layer_choices import choose_layers, describe_layer_choices
 from structlearn.hpc.methods.loss_parameters import attach_loss_parameters
 from structlearn.hpc.methods.model_check import check_added_norms, check_model, example_output
 from structlearn.hpc.methods.optim.parameter_groups import UserParameters, divide_parameters
@@ -47,7 +50,8 @@ from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.brief_training import optimizer_for_weights
 from structlearn.hpc.methods.pretrained.pruned_widths import inherit_widths
 from structlearn.hpc.methods.pretrained.teacher import distillation_methods
-from structlearn.hpc.methods.sharded_analysis import ShardedAnalysis
+from structlearn.hpc.methods.sharded_analysis import ShardedAnalysis, find_model_call
+from structlearn.hpc.methods.task_inputs import TaskTrial
 from structlearn.hpc.methods.used_values.of_methods import method_choices
 from structlearn.hpc.methods.used_values.of_model import model_choices
 from structlearn.hpc.methods.used_values.of_optimizer import optimizer_choices
@@ -77,12 +81,14 @@ from structlearn.hpc.task.task_setup import (
     has_plain_loss,
     needs_trial_batch,
 )
-from structlearn.methods.method import Method
+from structlearn.methods.method import Method, Setting
 from structlearn.regularizers.self_distillation import declare_trained_outputs
-from structlearn.tasks.batch_tree import map_tensors
+from structlearn.tasks.batch_tree import Batch, map_tensors, split_batch
 from structlearn.tasks.model_call import ModelCall
-from structlearn.torch_utils.restore_state import preserve_rng_state, trial_pass
+from structlearn.torch_utils.example_inputs import Example
+from structlearn.torch_utils.restore_state import preserve_rng_state, seed_generators, trial_pass
 from structlearn.torch_utils.seeding import seed_for
+from structlearn.torch_utils.weight_count import count_weights
 from structlearn.training.core import TrainingCore
 from structlearn.training.model_analysis import ModelAnalysis
 
@@ -114,9 +120,31 @@ class _PlainModel(NamedTuple):
     output: Tensor | None
     """The shape of one sample's output, where a custom loss needs it."""
     failed: bool
-    """Whether it has raised an error for the example."""
+    """Whether it has raised an error for the example, or was given only short sequences."""
     has_trained_outputs: bool | None
     """Whether ``model.weights`` has trained all its outputs; None: not known."""
+    task: TaskTrial | None
+    """The user's task, if there is one."""
+    task_inputs: Example | None
+    """The arguments of that task's first call of the model, if it makes one."""
+
+    def example_inputs(self, example: Batch) -> Any:
+        """Return the model's inputs for the data's example."""
+        return self.call.inputs(example) if self.task_inputs is None else self.task_inputs
+
+    def inputs(self, model: nn.Module, batch: Batch) -> Any:
+        """Return the model's inputs for a batch. Those of the example stand in where a task makes no call."""
+        if self.task is None or self.task_inputs is None:
+            return self.call.inputs(batch)
+        device = next(model.parameters()).device
+        found = self.task.first_call(model, batch, device)
+        return map_tensors(lambda tensor: tensor.to(device), self.task_inputs) if found is None else found
+
+    def typical_inputs(self, model: nn.Module, loader: BatchLoader, *, on_host: bool) -> Any:
+        """Return the model's inputs for a real batch, the same on all ranks."""
+        needs_batch = self.call.needs_labels or self.task_inputs is not None
+        inputs = self.inputs(model, loader.first_batch() if needs_batch else (loader.example_inputs(), None))
+        return map_tensors(Tensor.cpu, inputs) if on_host else inputs
 
 
 def build_run_model(
@@ -153,17 +181,19 @@ def build_run_model(
         for line in (*describe_modes(network), *(() if config.task else call.keyword_notes(network, example))):
             note(line)
         output = None if config.loss is None or tried or has_plain_loss(config) else example_output(network, example)
-        inputs = call.inputs(analysis.shortened(example))
+        task, task_inputs = _try_task(config, dataset, loader, network, device, comm.rank)
+        inputs = call.inputs(analysis.shortened(example)) if task_inputs is None else analysis.shortened(task_inputs)
         widths.update(inherit_widths(config, network, inputs, pretrained, comm, analysis))
-        plain.append(_PlainModel(probe, call, output, failed, load(network)))
+        plain.append(_PlainModel(probe, call, output, failed, load(network), task, task_inputs))
         init_weights(config, network, dataset, loader, comm)
         named.append(UserParameters(network))
         owners.update(owners_in(network, "model") if config.uses_custom_code else {})
 
-    def typical_inputs() -> Any:
-        call = plain[0].call
-        inputs = call.inputs(loader.first_batch() if call.needs_labels else (loader.example_inputs(), None))
-        return inputs if groups is None else map_tensors(Tensor.cpu, inputs)
+    def complete_setting(network: nn.Module, setting: Setting) -> Setting:
+        return choose_layers(
+            replace(setting, inputs=plain[0].example_inputs(example)),
+            config, network, plain[0].call, plain[0].task, partial(_example_batch, dataset, loader), device, comm,
+        )  # fmt: skip
 
     with as_config_errors(methods):
         load = load_weights.make_weight_loader(config, comm, pretrained, dataset, note, warn)
@@ -171,22 +201,30 @@ def build_run_model(
         length = RunLength.of(config, loader.steps_per_epoch)
         training = build_training(
             config, methods, dataset, example, dataset.task, _count_targets(dataset, comm), init_model, deviation,
-            length.total_steps, find_call=lambda *_: plain[0].call,
+            length.total_steps, complete=complete_setting,
             model=counted if plain_model is None else plain_model,
         )  # fmt: skip
         training.analysis = analysis
         check_added_norms(config, training.model, example)
         model = _place_model(config, training, device, groups)
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
-        user = _build_user_object(config, dataset, methods, model, named[0], comm, note)
+        user = _build_user_object(config, dataset, methods, model, plain[0].task, named[0], comm, note)
         optimizer, of_optimizer = _build_optimizer(config, training, named.pop(), comm, notify, warn)
         declare_trained_outputs(training.regularizers, plain[0].has_trained_outputs)
         # The exchange comes later, since it may be chosen by timing a step.
         training.connect(RankProcesses(comm), lambda level, text: (warn if level >= logging.WARNING else notify)(text))
+        typical_inputs = partial(plain[0].typical_inputs, model, loader, on_host=groups is not None)
         begin_training(config, training, optimizer, typical_inputs if len(dataset.valid) else None, length, warn)
-    probe, call, about = plain[0].probe, plain[0].call, dataset.metadata() | widths
+    probe, call, about = plain[0].probe, plain[0].call, dataset.metadata() | widths | describe_layer_choices(training)
     trial_batch = loader.first_batch if tried or has_plain_loss(config) else None
-    data = TaskData(dataset.task, dataset.outputs, deviation, trial_batch, dataset.train.has_soft_labels)
+    data = TaskData(
+        dataset.task,
+        dataset.outputs,
+        dataset.scaler,
+        trial_batch,
+        dataset.train.has_soft_labels,
+        field_axis=about.get(TARGET_AXIS_KEY),
+    )
     as_forward = operator.call if training.shards is None else training.shards.call
     task = build_task(config, data, model, call, training.regularizers, note, as_forward, user)
     # A count may be drawn at random, as that of masked tokens.
@@ -200,7 +238,8 @@ def build_run_model(
     indices = [] if config.sparsity is None else saliency_batch_indices(dataset, config.data.batch_size, config.seed)
     metrics = prepare_metrics(config, task, model, dataset, loader, comm, groups.within if groups else None)
     return RunModel(
-        training, model, optimizer, task, metrics, FixedBatches(loader, indices, call.inputs), about, probe,
+        training, model, optimizer, task, metrics, FixedBatches(loader, indices, partial(plain[0].inputs, model)),
+        about, probe,
         of_optimizer | model_choices(config.model, dataset.input_shape, training.methods)
         | method_choices(config, training) | score_choices(config, task, metrics, comm), parameters,
         owners | ({} if user is None else owners_in(user, "task")),
@@ -218,7 +257,8 @@ def _adapt_task(
     note: Callable[[str], None],
 ) -> SupervisedTask:
     """Return the task as the data and a trial prediction need it, and tell the user what they show. Collective."""
-    if plain.failed:
+    was_probed = comm.all_gather(has_long_sample(plain.probe), "hear how the model was probed")[0]
+    if plain.failed and not was_probed:
         check_model_takes(config, task, model, loader.first_batch())
     predicts = config.loss is not None and plain.output is None
     trial = trial_prediction(task, model, config, dataset, loader) if predicts else (plain.output, None)
@@ -268,10 +308,31 @@ def _resolve_tokens(config: Config, dataset: DataSet, ranks: int) -> tuple[Confi
     if not isinstance(config.tokens, TokensPerParameter):
         return with_known_steps(config, ranks), None, None
     model = build_plain_model(config, dataset, dataset.example, dataset.task)
-    parameters = sum(parameter.numel() for parameter in model.parameters())
+    parameters = count_weights(model.parameters())
     config = with_known_steps(config, ranks, parameters)
     check_length(config, ranks)
     return config, model, parameters
+
+
+def _try_task(
+    config: Config, dataset: DataSet, loader: BatchLoader, model: nn.Module, device: torch.device, rank: int
+) -> tuple[TaskTrial | None, Example | None]:
+    """Create the user's task, if there is one. Return it, and the arguments of its first call of the new model."""
+    if config.task is None:
+        return None, None
+    with preserve_rng_state(device):
+        seed_generators(device, seed_for(config.seed, "forward", rank))
+        user = call_user_function("task", config.task, {})
+    task = TaskTrial(user.to(device) if isinstance(user, nn.Module) else user, device, config.compute.deadline_s)
+    return task, task.host_example(model, _example_batch(dataset, loader))
+
+
+def _example_batch(dataset: DataSet, loader: BatchLoader) -> Batch:
+    """Return the data's example as a batch. One of zeros gets zeros as its targets, since it may be stored."""
+    if dataset.example_batch is not None:
+        return dataset.example_batch
+    inputs, targets = dataset.example, split_batch(loader.first_batch())[1]
+    return inputs, map_tensors(lambda each: each.new_zeros(len(inputs), *each.shape[1:], device="cpu"), targets)
 
 
 def _build_user_object(
@@ -279,6 +340,7 @@ def _build_user_object(
     dataset: DataSet,
     methods: Mapping[str, Method],
     model: nn.Module,
+    task: TaskTrial | None,
     named: UserParameters,
     comm: Communicator,
     note: Callable[[str], None],
@@ -287,10 +349,11 @@ def _build_user_object(
     if config.loss is None and config.task is None:
         return None
     with preserve_rng_state(model):
-        user = build_task(config, TaskData(dataset.task, dataset.outputs), model, ModelCall()).user_object
+        data = TaskData(dataset.task, dataset.outputs)
+        user = build_task(config, data, model, ModelCall(), user=None if task is None else task.user).user_object
     if trained := attach_loss_parameters(config, methods, model, user, comm):
         named.add_on_top(trained)
-        count = format_count(sum(map(torch.numel, trained)), "parameter")
+        count = format_count(count_weights(trained), "parameter")
         note(f"{'loss' if config.task is None else 'task'}: the optimizer also trains its {count}")
     return user
 
@@ -327,7 +390,7 @@ def _try_model(
     # These work on copies, but a hook in a copy may refer to the model itself.
     with trial_pass(model) if isinstance(config.model, CustomModel) else nullcontext():
         failed = analysis.result("fails", lambda: check_model(config, model, short, dataset.task, dataset.outputs))
-        call = ModelCall(**analysis.result("call", lambda: asdict(ModelCall.for_model(model, short))))
+        call = ModelCall(**analysis.result("call", lambda: asdict(find_model_call(model, short))))
         take_probe = partial(probe_model, config.model, model, example, shorten=short is not example)
         name = f"probe {hash_tree(dataset.example_batch)}"  # another job may augment the example differently
         return failed, call, analysis.result(name, take_probe) if comm.rank == 0 else None

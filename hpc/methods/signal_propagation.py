@@ -9,6 +9,7 @@ from structlearn.hpc import data
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data.calibration_batch import FixedBatches, calibration_inputs, saliency_batch_indices
+from structlearn.hpc.data.field_layout import TARGET_AXIS_KEY
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.methods import build_training
 from structlearn.hpc.methods.build_model import init_weights
@@ -21,6 +22,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.initialisation import Report, report
 from structlearn.interfaces.process_group import Collectives
+from structlearn.tasks.target_kinds import MASKED_REGRESSION_KIND
 from structlearn.torch_utils.seeding import seed_for
 from structlearn.training.task_losses import TASK_LOSSES
 
@@ -60,10 +62,10 @@ def measure_propagation(config: Config, notify: Callable[[str], None]) -> Report
         )
     inputs = calibration_inputs(dataset, loader, config.seed)
     if (sparsifier := training.sparsifier) is not None:
-        loss, ranks = (
-            build_custom_loss(config.loss, inputs.device) or TASK_LOSSES[dataset.task],
-            Collectives(inputs.device),
-        )
+        axis = dataset.details.get(TARGET_AXIS_KEY)
+        configured = build_custom_loss(config.loss, inputs.device, scaler=dataset.scaler, field_axis=axis)
+        default = MASKED_REGRESSION_KIND.loss if dataset.task == "regression" else TASK_LOSSES[dataset.task]
+        loss, ranks = configured or default, Collectives(inputs.device)
         samples = FixedBatches(loader, saliency_batch_indices(dataset, config.data.batch_size, config.seed))
         with as_sparsity_errors():
             choice = sparsifier.choose(samples, loss, ranks)

@@ -46,8 +46,8 @@ def format_clock(seconds: float) -> str:
 
 
 def format_loss(loss: float) -> str:
-    """Format a loss with four decimals, or a large one with four digits and an exponent."""
-    return f"{loss:.4f}" if abs(loss) < 1e4 else f"{loss:.4g}"
+    """Format a loss with four decimals, or a small or large one with four significant digits."""
+    return f"{loss:.4f}" if loss == 0 or 0.01 <= abs(loss) < 1e4 else f"{loss:.4g}"
 
 
 def format_metric(value: float) -> str:

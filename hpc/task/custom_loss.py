@@ -9,13 +9,16 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.hpc.config.sections.custom_code import Loss
+from structlearn.hpc.config.sections.data_common import ChannelAxis
 from structlearn.hpc.config.user_code import (
     call_user_function,
     describe_user_error,
     load_user_function,
 )
+from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.given_modules import copy_given_module
+from structlearn.hpc.task.relative_l2 import RelativeL2Loss
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.attribute_mover import AttributeMover
 from structlearn.tasks.batch_tree import describe_tree, iter_tensors
@@ -110,8 +113,10 @@ def build_custom_loss(
     one_hot: bool = False,
     dtype: torch.dtype = torch.float32,
     user: Any = None,
-) -> CustomLoss | None:
-    """Build the configured custom loss; return None if the task's default loss is used.
+    scaler: TargetScaler | None = None,
+    field_axis: ChannelAxis = None,
+) -> CustomLoss | RelativeL2Loss | None:
+    """Build the configured loss; return None if the task's default loss is used.
 
     Args:
         section: the section `loss`.
@@ -120,12 +125,21 @@ def build_custom_loss(
         one_hot: whether training has soft labels, and scores have classes.
         dtype: the type of the weights that one of torch's losses gets as lists.
         user: the loss's object, if an earlier call has built it.
+        scaler: by which targets are standardized. `relative_l2` undoes that.
+        field_axis: the axis of the targets' fields, for `relative_l2`.
 
     Raises:
-        ConfigError: the loss cannot be loaded.
+        ConfigError: the loss cannot be loaded, or is not for this task.
     """
     if section is None:
         return None
+    if section.is_built_in:
+        if task not in {"", "regression"}:
+            raise ConfigError(
+                f"loss: {section.name} is for a regression, but the task is {task}; leave it out, or if the targets "
+                f"are quantities, set data.task: regression"
+            )
+        return RelativeL2Loss(scaler and scaler.to(device), field_axis)
     function = load_user_function("loss", section)
     options: dict[str, Any] = dict(section.options)
     if str(getattr(function, "__module__", "")).startswith("torch.nn."):

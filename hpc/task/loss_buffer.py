@@ -14,13 +14,15 @@ NO_LOSS: Final = torch.finfo(torch.float32).max
 class LossBuffer:
     """A buffer with one loss for each step; ranks may have taken different numbers of steps.
 
+    It holds float64, because the squared error of targets such as 1e20 or 1e-24 lies outside the range of float32.
+
     Args:
         steps: expected number of steps; the buffer grows if there are more.
         device: where the losses are.
     """
 
     def __init__(self, steps: int, device: torch.device) -> None:
-        self._set_storage(torch.zeros(steps, device=device))
+        self._set_storage(torch.zeros(steps, dtype=torch.float64, device=device))
         self._count = 0
 
     def __len__(self) -> int:
@@ -29,7 +31,7 @@ class LossBuffer:
     def _set_storage(self, values: torch.Tensor) -> None:
         self._values = values
         # A CPU has nothing to wait for, and there a write to memory is much cheaper than two operators.
-        self._host_view: Any = values.numpy().data if values.is_cpu and values.dtype == torch.float32 else None
+        self._host_view: Any = values.numpy().data if values.is_cpu else None
 
     def add(self, loss: torch.Tensor) -> None:
         """Add the loss of a step, a scalar on the device."""
@@ -63,7 +65,7 @@ class LossBuffer:
                 loss; if there is none, the steps are left without a loss.
         """
         values, first = self._values[: self._count], max(0, self._count - steps)
-        usable = values.abs() < NO_LOSS
+        usable = values.isfinite() & (values != NO_LOSS)
         before = values[:first][usable[:first]][-1:].tolist()
         candidates = [*before, *([] if earlier is None else [earlier]), *values[usable][:1].tolist(), NO_LOSS]
         values[~values.isfinite()] = values[first:] = candidates[0]
@@ -73,7 +75,7 @@ class LossBuffer:
 
         Every batch has the same number of samples, so the mean over batches is the mean over samples.
         """
-        local = _drop_empty_steps(self._values[: self._count].double().cpu())
+        local = _drop_empty_steps(self._values[: self._count].cpu())
         everyone = comm.all_gather([float(local.sum()), len(local)], "average the training loss")
         self.clear()
         return float(sum(total for total, _ in everyone) / max(1, sum(count for _, count in everyone)))

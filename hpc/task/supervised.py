@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
 from typing import Any, Final
 
@@ -14,13 +14,22 @@ from structlearn.alrao.model_wrapper import LOSS_BOUND_FACTOR
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.loss_reduction import MAX_VALUES, TRIAL_SAMPLES, Reduction, detect_reduction, trial_targets
+from structlearn.hpc.task.relative_l2 import RelativeL2Loss
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.hpc.task.task import BatchReduction, Observer, Task, require_logits, weighted_sum
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, split_batch
 from structlearn.tasks.model_call import ForwardFn
 from structlearn.tasks.objective import BatchLoss, Criterion, Objective, StepTargets
-from structlearn.tasks.target_kinds import TOP_K, RegressionKind, TargetShapeError
+from structlearn.tasks.target_kinds import (
+    CUSTOM_KIND,
+    MASKED_REGRESSION_KIND,
+    TARGET_KINDS,
+    TOP_K,
+    RegressionKind,
+    TargetKind,
+    TargetShapeError,
+)
 from structlearn.torch_utils.model_traits import ModelTraits, model_traits
 from structlearn.torch_utils.reductions import upcast
 
@@ -42,6 +51,7 @@ class SupervisedTask(Task):
             standardized; None: they were not. The task's loss is reported in the targets' original units.
         criterion: a custom loss of outputs and targets, in place of the kind's.
         padded: whether batches may differ in their number of labelled targets.
+        has_all_targets: whether no training target of a regression is missing, so that its loss needs no mask.
         reduction: the custom loss's reduction; None: not known yet, and the first evaluation detects it.
         soft_reduction: the reduction of a class-weighted mean when the targets are class probabilities.
         typical_count: the number of targets that has the weight 1, if batches differ in shape; None: all of a batch.
@@ -51,8 +61,16 @@ class SupervisedTask(Task):
     deviation: Tensor | None = None
     criterion: Criterion | None = None
     padded: bool = False
+    has_all_targets: bool = False
     reduction: Reduction | None = None
     soft_reduction: Reduction | None = None
+
+    @cached_property
+    def target_kind(self) -> TargetKind:
+        """The formulas of the task's kind."""
+        if self.kind == "regression" and not self.has_all_targets:
+            return MASKED_REGRESSION_KIND
+        return TARGET_KINDS.get(self.kind, CUSTOM_KIND)
 
     @property
     def objective(self) -> Objective:
@@ -93,7 +111,9 @@ class SupervisedTask(Task):
     @property
     def user_objects(self) -> list[object]:
         """The user's loss."""
-        return [] if self.criterion is None else [getattr(self.criterion, "function", self.criterion)]
+        if self.criterion is None or isinstance(self.criterion, RelativeL2Loss):
+            return []
+        return [getattr(self.criterion, "function", self.criterion)]
 
     # --- the forward pass ------------------------------------------------------------------------------
 
@@ -107,11 +127,14 @@ class SupervisedTask(Task):
         kind = self.target_kind
         if targets is not None and outputs.dim() == 1:  # a single output may lack its axis
             outputs, _ = kind.align(outputs, targets)
-        if outputs.dim() < 2 or self._count_classes(outputs) < self.outputs:
+        needed = self.outputs
+        if isinstance(kind, RegressionKind) and targets is not None and targets.dim() > 1:
+            needed = min(needed, targets.shape[-1])  # a coarser grid
+        if outputs.dim() < 2 or self._count_classes(outputs) < needed:
             raise RunError(
                 f"model: its outputs have the shape {tuple(outputs.shape)}, but the "
                 f"{'last' if kind.class_axis == -1 else 'second'} dimension must hold "
-                f"{format_count(self.outputs, 'output')} for each sample; fix the model"
+                f"{format_count(needed, 'output')} for each sample; fix the model"
             )
 
     def _training_mixture(self) -> ModelTraits | None:
@@ -175,6 +198,8 @@ class SupervisedTask(Task):
             targets: the targets that the loss gets.
             given: the targets before regularizers changed them.
         """
+        if isinstance(self.criterion, RelativeL2Loss):
+            return self.criterion.count(targets)
         soft = self.target_kind.has_classes and targets.is_floating_point()
         soft &= self.kind != "custom" or self.soft_reduction is not None  # its targets may be any numbers
         reduction = self.soft_reduction if soft else self.reduction
@@ -195,12 +220,20 @@ class SupervisedTask(Task):
         For a mixture it is the error of the mixed prediction. As in the mixture's own loss, one step with exploded
         units must not spoil the epoch's mean, so the error is capped far above that of predicting 0.
         """
-        assert self.deviation is not None
         if self.mixture is None:
-            return ((outputs - targets) * self.deviation).square().mean()
-        error = ((model_traits(self.mixture).predict(outputs) - targets) * self.deviation).square().mean()
-        bound = LOSS_BOUND_FACTOR["regression"] * (self.deviation.square() * (1 + targets.square())).mean()
+            return self._mean_square(outputs - targets, targets)
+        error = self._mean_square(model_traits(self.mixture).predict(outputs) - targets, targets)
+        bound = LOSS_BOUND_FACTOR["regression"] * self._mean_square((1 + targets.square()).sqrt(), targets)
         return torch.minimum(error.nan_to_num(nan=math.inf), bound)
+
+    def _mean_square(self, standardized: Tensor, targets: Tensor) -> Tensor:
+        """Return the mean square of differences in the original units, over the targets that are not missing."""
+        assert self.deviation is not None
+        squares = (standardized * self.deviation).square()
+        if self.has_all_targets:
+            return squares.mean()
+        labelled = self.target_kind.labelled(targets)
+        return squares.where(labelled, 0.0).sum() / labelled.sum().clamp(min=1)
 
     # --- evaluation ------------------------------------------------------------------------------------
 
@@ -265,6 +298,8 @@ class SupervisedTask(Task):
         if self.criterion is not None and not kind.fits(outputs, targets):
             return outputs.new_full((), math.nan, dtype=torch.float64)
         if isinstance(kind, RegressionKind):
+            if not kind.fits(outputs, targets):
+                self.loss(outputs, targets)  # it says so, whereas the sum would repeat the smaller one
             return kind.loss_sum(outputs, targets, self.deviation)
         return kind.loss_sum(self._as_logits(outputs), self._mask_ignored_class(targets))
 

@@ -17,6 +17,7 @@ from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.training_checks import auto_strength_keys
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data import BatchLoader, DataSet, constant_baseline
+from structlearn.hpc.data.split_facts import MISSING_TARGETS_KEY
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -34,6 +35,8 @@ _CONSTANT_VALUES: Final = 1 << 20
 """Maximum number of output values on which the best constant prediction is fitted."""
 _FAR_FROM_ONE: Final = 10.0
 """The factor by which targets' size may differ from 1, and their mean exceed their deviation, without a note."""
+_FLOAT32_SQUARES: Final = 1e12
+"""The factor by which targets' size may differ from 1 before float32 may fail to hold their squared errors."""
 
 
 def adapt_to_data(
@@ -56,12 +59,15 @@ def adapt_to_data(
         comm: the ranks.
 
     Raises:
-        ConfigError: the loss is a sum, and a strength is `auto`.
+        ConfigError: the loss is a sum, and a strength is `auto`; or it is torch's, and targets are missing.
     """
     is_unread = task.typical_count is not None  # the targets of such data are not known before their batches
     task = replace(task, padded=is_unread or dataset.train.labelled_fraction() < 1)
     if task.criterion is None:
+        return _adapt_regression(task, config, dataset, loader, comm) if task.kind == "regression" else task
+    if task.reduction is not None:  # that of a built-in loss is known
         return task
+    _refuse_unmasked_loss(config, dataset)
     output, targets = trial
     targets = _sample_targets(config, dataset, loader) if targets is None else targets
     targets = trial_targets(targets.to(task.device), task.classes)
@@ -85,6 +91,45 @@ def adapt_to_data(
     return replace(task, reduction=found, soft_reduction=soft)
 
 
+def _adapt_regression(
+    task: SupervisedTask, config: Config, dataset: DataSet, loader: BatchLoader, comm: Communicator
+) -> SupervisedTask:
+    """Return the task for targets that may be missing, or that may be huge or tiny. Collective."""
+    known, first = dataset.train.known_targets(), _example_targets(dataset, loader)
+    if dataset.scaler is None and task.mixture is None:
+        size = float(first.double().abs().nanmean())
+        if size > _FLOAT32_SQUARES or 0 < size < 1 / _FLOAT32_SQUARES:  # the recorded loss is then taken in float64
+            task = replace(task, deviation=torch.ones(1, dtype=torch.float64, device=task.device))
+    if first[0].numel() == 1 or (known is not None and not known.isnan().any()):
+        return replace(task, has_all_targets=True)
+    if task.padded or task.mixture is not None:  # a mixture's loss is a mean over samples
+        return task
+    # Weights cost a collective in each step, so they are not taken merely because targets are unread.
+    is_missing = (
+        known is not None or sum(int(each.isnan().sum()) for each in _spaced_targets(config, dataset, loader)) > 0
+    )
+    return replace(task, padded=any(comm.all_gather(is_missing, "look for missing targets")))
+
+
+def _example_targets(dataset: DataSet, loader: BatchLoader) -> Any:
+    """Return some training targets: of all that are known, or else those of the first batch."""
+    known = dataset.train.known_targets()
+    return split_batch(loader.first_batch())[1] if known is None else trial_targets(known)
+
+
+def _refuse_unmasked_loss(config: Config, dataset: DataSet) -> None:
+    """Raise ConfigError if one of torch's losses would learn the marks that stand for the empty cells of a table."""
+    if MISSING_TARGETS_KEY in dataset.details and config.loss is not None and config.loss.name.startswith("torch.nn"):
+        raise ConfigError(
+            f"loss.name: {config.loss.name} does not ignore missing targets, and some rows of the table lack some of "
+            f"theirs; leave the loss out, remove these rows, or write a loss that masks out {_missing_mark(dataset)}"
+        )
+
+
+def _missing_mark(dataset: DataSet) -> str:
+    return "NaN" if dataset.task == "regression" else str(IGNORE_INDEX)
+
+
 def trial_prediction(
     task: SupervisedTask, model: nn.Module, config: Config, dataset: DataSet, loader: BatchLoader
 ) -> tuple[Tensor, Tensor]:
@@ -99,10 +144,16 @@ def trial_prediction(
     return outputs[0], targets
 
 
-def _read_targets(index: Indices, config: Config, loader: BatchLoader) -> list[Tensor]:
+def _read_targets(index: Indices, config: Config, loader: BatchLoader) -> Iterator[Tensor]:
     """Return the targets of some training samples, batch by batch."""
     batches = np.array_split(index, -(-len(index) // config.data.batch_size))
-    return [split_batch(batch)[1] for batch in loader.indexed_batches(batches)]
+    return (split_batch(batch)[1] for batch in loader.indexed_batches(batches))
+
+
+def _spaced_targets(config: Config, dataset: DataSet, loader: BatchLoader) -> Iterator[Tensor]:
+    """Return the targets of evenly spaced training samples, batch by batch."""
+    samples = len(dataset.train)
+    return _read_targets(np.linspace(0, samples - 1, min(_MAX_SAMPLES_READ, samples)).astype(np.int64), config, loader)
 
 
 def _sample_targets(config: Config, dataset: DataSet, loader: BatchLoader) -> Tensor:
@@ -113,8 +164,7 @@ def _sample_targets(config: Config, dataset: DataSet, loader: BatchLoader) -> Te
         return loss_targets(trial_targets(known), dataset.scaler)
     if dataset.task == "classification" and train.strata is not None:
         return torch.from_numpy(train.strata).long()
-    index = np.linspace(0, len(train) - 1, min(_MAX_SAMPLES_READ, len(train))).astype(np.int64)
-    return torch.cat(_read_targets(index, config, loader))
+    return torch.cat(list(_spaced_targets(config, dataset, loader)))
 
 
 def constant_scores(task: SupervisedTask, config: Config, dataset: DataSet, plain: Mapping[str, Any]) -> dict[str, Any]:
@@ -174,10 +224,12 @@ def loss_notes(task: SupervisedTask, config: Config, dataset: DataSet, ranks: in
     if any(part.labelled_fraction() < 1 for part in dataset.parts().values()):
         ignoring = "the accuracy" if found and found.uses_unlabelled else "the loss and the accuracy"
         yield f"data: targets of {IGNORE_INDEX} (padding, or no label) are ignored in {ignoring}"
-    if config.loss is None or found is None:
+    if config.loss is None or config.loss.is_built_in or found is None:
         yield from _multi_label_note(dataset)
         return
     name = f"loss.name: {config.loss.name}"
+    if MISSING_TARGETS_KEY in dataset.details and dataset.task == "regression":
+        yield f"{name} gets the missing targets as NaN, and must mask them out"
     if found.uses_unlabelled:
         yield f"{name} does not ignore targets of {IGNORE_INDEX}; if they are padding, mask them out in the loss"
     if found.ignored_class is not None and task.kind != "custom":
@@ -209,13 +261,12 @@ def target_scale_notes(dataset: DataSet, loader: BatchLoader) -> Iterator[str]:
     """Yield a sentence if a regression's targets are not standardized, and are far from the outputs of a new model."""
     if dataset.task != "regression" or dataset.scaler is not None:
         return
-    targets = dataset.train.known_targets()
-    targets = split_batch(loader.first_batch())[1] if targets is None else trial_targets(targets)
+    targets = _example_targets(dataset, loader)
     if not isinstance(targets, Tensor) or not targets.is_floating_point() or len(targets) < 2:
         return
     columns = targets.double().reshape(-1, targets.shape[-1] if targets.dim() == 2 else 1)
-    std, mean = torch.std_mean(columns, 0)
-    size = columns.square().mean(0).sqrt()
+    mean, size = columns.nanmean(0), columns.square().nanmean(0).sqrt()
+    std = torch.std(columns.where(~columns.isnan(), columns.nanmedian(0).values), 0)
     is_far = (size > _FAR_FROM_ONE) | (size < 1 / _FAR_FROM_ONE) | (mean.abs() > _FAR_FROM_ONE * std)
     if (is_far := is_far & (std > 0)).any():
         yield (
@@ -230,7 +281,7 @@ def _multi_label_note(dataset: DataSet) -> Iterator[str]:
     if dataset.task != "regression" or dataset.outputs < 2:
         return
     targets = dataset.train.known_targets()
-    if targets is not None and ((targets == 0) | (targets == 1)).all():
+    if targets is not None and ((targets == 0) | (targets == 1) | targets.isnan()).all():
         yield (
             "data: all targets are 0 or 1, and are scored as numbers, by the mean squared error; for multi-label "
             "classification, set data.task: multilabel"
@@ -245,7 +296,8 @@ def batch_notes(task: SupervisedTask, dataset: DataSet, loader: BatchLoader) -> 
     inputs, targets = split_batch(batch)
     tensors = list(iter_tensors(inputs))
     if task.kind == "regression" and task.criterion is None:
-        if ((targets == 0) | (targets == 1) | (targets == IGNORE_INDEX)).all() and (targets == 1).any():
+        is_unknown = (targets == IGNORE_INDEX) | targets.isnan()
+        if ((targets == 0) | (targets == 1) | is_unknown).all() and (targets == 1).any():
             yield (
                 "data: the targets of a batch are zeros and ones, and are scored as numbers, by the mean squared "
                 "error; for binary cross-entropy set data.task: multilabel, and for masks segmentation"

@@ -1,16 +1,16 @@
 """The task: all that the training loop knows about batches, losses and scores."""
 
-import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import Any, Final, Literal
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
 
+from structlearn.hpc.config.sections.data_common import ChannelAxis
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.compiled_model import CompiledModel, LossOfOutput
 from structlearn.hpc.task.score import Score
@@ -20,14 +20,13 @@ from structlearn.tasks.batch_tree import Batch, describe_tree, map_tensors
 from structlearn.tasks.model_call import ForwardFn, ModelCall
 from structlearn.tasks.objective import BatchLoss, Objective
 from structlearn.tasks.target_kinds import CUSTOM_KIND, TARGET_KINDS, TargetKind
+from structlearn.torch_utils.example_inputs import MISSING_GRADIENTS
 from structlearn.torch_utils.model_outputs import find_logits
 from structlearn.torch_utils.train_eval_modes import evaluating
 
 Observer = Callable[[Any, Any], None]
 """Called with the outputs and targets of each evaluated batch. It must not modify them."""
 BatchReduction = Literal["mean", "weighted", "sum"]
-_NEEDS_GRADIENTS: Final = re.compile(r"(not|n't) require grad|requires_grad=False")
-"""How torch says that `autograd.grad`, `backward`, `register_hook` or `retain_grad` has met no graph."""
 
 
 @dataclass(eq=False)
@@ -55,6 +54,8 @@ class Task(ABC):
     """Keys of `Score.metrics` that the task computes itself."""
     needs_gradients: bool = False
     """Whether the user's code differentiates even in an evaluation, as a force field does."""
+    field_axis: ChannelAxis = None
+    """The axis of the fields in a sample's targets, as ``data.channel_axis`` declares it."""
 
     @cached_property
     def target_kind(self) -> TargetKind:
@@ -113,7 +114,7 @@ class Task(ABC):
             try:
                 return call_user()
             except RuntimeError as error:
-                if not _NEEDS_GRADIENTS.search(str(error)):
+                if not MISSING_GRADIENTS.search(str(error)):
                     raise
                 self.needs_gradients = True
         with torch.enable_grad():

@@ -12,12 +12,14 @@ from torch import Tensor, nn
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import TaskSection
+from structlearn.hpc.config.sections.data_common import ChannelAxis
 from structlearn.hpc.config.user_code import call_user_function, describe_user_error
+from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.custom_loss import CustomLoss, build_custom_loss
 from structlearn.hpc.task.custom_task import CustomTask, ModelLossTask
-from structlearn.hpc.task.loss_reduction import preserve_loss_state
+from structlearn.hpc.task.loss_reduction import Reduction, preserve_loss_state
 from structlearn.hpc.task.plain_loss import LossFacts, RowLossTask, TreeLossTask
 from structlearn.hpc.task.plain_loss_setup import inspect_loss
 from structlearn.hpc.task.supervised import SupervisedTask
@@ -47,19 +49,21 @@ class TaskData(NamedTuple):
     kind: TaskKind
     outputs: int
     """Number of classes or targets; 0: as many as the model has."""
-    deviation: Tensor | None = None
-    """Standard deviation by which regression targets were divided."""
+    scaler: TargetScaler | None = None
+    """By which regression targets were standardized."""
     batch: Callable[[], Batch] | None = None
     """Returns a batch on the device, the same on all ranks; None if none is needed, or the task only predicts."""
     has_soft_labels: bool = False
     """Whether training batches have probabilities in place of classes, which a model's own loss may not take."""
     loss_facts: LossFacts | None = None
     """What a finished run has found of a custom loss that is not aligned."""
+    field_axis: ChannelAxis = None
+    """The axis of the fields in a sample's targets."""
 
 
 def has_plain_loss(config: Config) -> bool:
     """Return whether a custom loss gets outputs and targets untouched. Alrao's heads give outputs of their own."""
-    return config.loss is not None and not config.loss.align and not config.optimizer.has_unit_rates
+    return config.loss is not None and not config.loss.is_aligned and not config.optimizer.has_unit_rates
 
 
 def needs_trial_batch(config: Config, kind: TaskKind, *, is_tree: bool) -> bool:
@@ -105,11 +109,21 @@ def build_task(
         regularizers,
         call.without_labels() if is_mixture or data.has_soft_labels else call,  # its own loss knows neither
         mixture=model if is_mixture else None,
-        deviation=None if data.deviation is None else data.deviation.to(device),
+        field_axis=data.field_axis,
+        deviation=None if data.scaler is None else data.scaler.std.to(device),
         criterion=build_custom_loss(
-            config.loss, device, data.kind, one_hot=data.has_soft_labels, dtype=dtype, user=user
+            config.loss,
+            device,
+            data.kind,
+            one_hot=data.has_soft_labels,
+            dtype=dtype,
+            user=user,
+            scaler=data.scaler,
+            field_axis=data.field_axis,
         ),
     )
+    if config.loss is not None and config.loss.is_built_in:
+        built_in.reduction = Reduction("weighted", is_distance=True)
     if data.loss_facts is not None and (data.batch is None or built_in.criterion is None):
         return _plain_loss_task(built_in, data.loss_facts)
     if data.batch is None:
@@ -264,7 +278,7 @@ def _count_outputs(name: str, task: SupervisedTask, logits: Tensor, targets: Ten
     """Return the number of classes or targets. Raises ConfigError if the model has too few outputs for them."""
     found = logits.shape[task.target_kind.class_axis]
     needed = max(task.outputs, int(targets.max()) + 1 if task.target_kind.has_classes else 0)
-    if found < needed:
+    if found < needed and task.kind != "regression":  # its outputs fit the targets, which may be on a coarser grid
         raise ConfigError(
             f"model.name: {name} has {format_count(found, 'output')}, but the targets need {needed}; "
             f"give it one for each class" + _CLASS_ADVICE * (task.kind == "classification")

@@ -98,7 +98,7 @@ class _GaussianLoss(_ClosedFormLoss):
     @staticmethod
     def forward(ctx: Any, outputs: Tensor, targets: Tensor, posterior: Tensor) -> tuple[Tensor, Tensor]:
         """Compute the loss for normal densities of variance 1 around each output."""
-        errors = outputs[0] - targets
+        errors = (outputs[0] - targets).masked_fill_(targets.isnan(), 0.0)  # a missing target favors no head
         log_p = -0.5 * errors.square().sum(-1) - 0.5 * errors.shape[-1] * math.log(2 * math.pi)
         loss, likelihoods, responsibilities, excluded = _mix_likelihoods(log_p, posterior)
         if ctx.needs_input_grad[0]:

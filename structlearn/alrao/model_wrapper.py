@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from structlearn.alrao.array_backend import is_on_host, to_backend_array
-from structlearn.alrao.heads import Heads
+from structlearn.alrao.heads import CONVOLUTIONS, Convolution, Heads
 from structlearn.alrao.mixture_loss import Task, head_log_weights, mixture_loss
 from structlearn.alrao.switch_posterior import Switch
 from structlearn.arguments import method_defaults as defaults
@@ -50,10 +50,10 @@ class Alrao(nn.Module, ModelTraits):
     The optimizers of this package call :meth:`update` after each step; with another one, call it yourself.
 
     Args:
-        model: Any model whose output comes from a linear layer or a 1x1 convolution. It is changed in place: the
-            heads replace its output layer. The first axis is the batch, and whatever follows the output layer (pooling,
-            reshaping) treats each example separately. An output layer that is tied to an embedding is untied, since
-            each head learns by itself; the model's `config`, if it has one, then says so.
+        model: Any model whose output comes from a linear layer or a 1x1 convolution, of any dimension. It is changed
+            in place: the heads replace its output layer. The first axis is the batch, and whatever follows the output
+            layer (pooling, reshaping) treats each example separately. An output layer that is tied to an embedding is
+            untied, since each head learns by itself; the model's `config`, if it has one, then says so.
         task: "classification" (the loss is cross-entropy) or "regression" (normal densities of variance 1).
         heads: Number of heads, K.
         head: The output layer's name within the model; found automatically by default.
@@ -79,6 +79,8 @@ class Alrao(nn.Module, ModelTraits):
     only: int | None = None
     """Index of the remaining head after the others were removed; None while all are present."""
     rescue: bool = True
+    has_classes_last = False
+    """Whether the model moves the classes of a convolution to the last axis, as it must for a sequence."""
 
     def __init__(
         self,
@@ -307,7 +309,7 @@ class Alrao(nn.Module, ModelTraits):
         """Return LOSS_BOUND_FACTOR times (1 + the loss of an uninformed prediction)."""
         if self.task == "classification":
             return LOSS_BOUND_FACTOR[self.task] * (1 + math.log(outputs.shape[-1]))
-        return LOSS_BOUND_FACTOR[self.task] * (1 + 0.5 * targets.detach().square().sum(-1).mean())
+        return LOSS_BOUND_FACTOR[self.task] * (1 + 0.5 * targets.detach().square().nansum(-1).mean())
 
     def _clamp_loss(self, loss: Tensor, bound: Tensor | float) -> None:
         """Count and clamp a loss that is out of bounds. The first loss raises the bound, for unscaled inputs."""
@@ -333,7 +335,7 @@ class Alrao(nn.Module, ModelTraits):
 
     def _class_axis(self, dim: int) -> int:
         """Return the axis of the classes in (K, batch, ...): right after the batch for images, else the last."""
-        return 2 if self.heads.convolution else dim - 1
+        return 2 if self.heads.convolution and not self.has_classes_last else dim - 1
 
     def _flatten_examples(self, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
         """Reshape outputs to (times, K, N, C), and targets to (N), or (N, C) for regression and for probabilities."""
@@ -361,14 +363,14 @@ class Alrao(nn.Module, ModelTraits):
         return flat, targets.reshape(examples, *[-1] * valued)
 
 
-def _find_output_layer(model: nn.Module, name: str | None) -> tuple[str, nn.Linear | nn.Conv2d]:
+def _find_output_layer(model: nn.Module, name: str | None) -> tuple[str, nn.Linear | Convolution]:
     """Return the name of the output layer, and the layer."""
-    found = name if name is not None else last_layer(model, (nn.Linear, nn.Conv2d))
+    found = name if name is not None else _guess_output_layer(model)
     layers = dict(model.named_modules())
     layer = layers.get(found or "")
-    if not found or not (isinstance(layer, nn.Linear) or (isinstance(layer, nn.Conv2d) and is_pointwise(layer))):
+    if not found or not (isinstance(layer, nn.Linear) or (isinstance(layer, CONVOLUTIONS) and is_pointwise(layer))):
         raise ValueError(
-            f"the output layer must be a Linear or a 1x1 Conv2d inside the model, got "
+            f"the output layer must be a Linear or a convolution with kernel size 1 inside the model, got "
             f"{f'{found}: {type(layer).__name__}' if found else 'a model in which none was found'}; "
             f"name it: for example head='classifier.6'"
         )
@@ -383,6 +385,15 @@ def _find_output_layer(model: nn.Module, name: str | None) -> tuple[str, nn.Line
     return found, layer
 
 
+def _guess_output_layer(model: nn.Module) -> str | None:
+    """Return the name of the last layer. A wider Conv1d or Conv3d may only smooth the outputs, and is skipped."""
+    found = last_layer(model, (nn.Linear, *CONVOLUTIONS))
+    layer = model.get_submodule(found or "")
+    if isinstance(layer, nn.Conv1d | nn.Conv3d) and not is_pointwise(layer):
+        return last_layer(model, (nn.Linear, nn.Conv2d)) or found
+    return found
+
+
 def _is_tied_to_embedding(layer: nn.Module, model: nn.Module) -> bool:
     return any(isinstance(each, nn.Embedding) and each.weight is layer.weight for each in model.modules())
 
@@ -395,6 +406,7 @@ def _declare_untied(model: nn.Module) -> None:
         config.tie_word_embeddings = False
 
 
-def is_pointwise(layer: nn.Conv2d) -> bool:
+def is_pointwise(layer: Convolution) -> bool:
     """Return whether a convolution is 1x1, and so a linear layer at each position."""
-    return layer.kernel_size == layer.stride == (1, 1) and layer.padding == (0, 0) and layer.groups == 1
+    is_padded = not isinstance(layer.padding, str) and any(layer.padding)
+    return {*layer.kernel_size, *layer.stride} == {1} and not is_padded and layer.groups == 1

@@ -155,27 +155,38 @@ class RegressionKind(TargetKind):
         return outputs, targets if targets.is_floating_point() else targets.to(outputs.dtype)
 
     def labelled(self, targets: Tensor) -> Tensor:
-        """Return a mask of all targets."""
-        return torch.ones_like(targets, dtype=torch.bool)
+        """Return a mask of the targets that are not missing (nan)."""
+        return ~targets.isnan()
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """Return the mean squared error."""
+        """Return the mean squared error. No target may be missing."""
+        self._check_shapes(outputs, targets)
+        return mse_loss(outputs, targets)
+
+    def _check_shapes(self, outputs: Tensor, targets: Tensor) -> None:
         if not self.fits(outputs, targets):  # torch would repeat the smaller one
             raise TargetShapeError(
                 f"model: its outputs have the shape {tuple(outputs.shape)}, but the targets are "
                 f"{tuple(targets.shape)}; change one of them"
             )
-        return mse_loss(outputs, targets)
 
     def loss_sum(self, outputs: Tensor, targets: Tensor, deviation: Tensor | None = None) -> Tensor:
         """Return the sum of the squared errors in float64, in the units before a division by `deviation`."""
-        errors = (outputs - targets).double()
+        errors = (outputs - targets).double().masked_fill(targets.isnan(), 0.0)
         return (errors if deviation is None else errors * deviation).square().sum()
 
     def counts(self, outputs: Tensor, targets: Tensor, *, top5: bool) -> Tensor:
-        """Count the targets; there is no accuracy."""
+        """Count the labelled targets; there is no accuracy."""
         undefined = outputs.new_full((), math.nan, dtype=torch.float64)
-        return torch.stack([undefined, undefined.new_full((), targets.numel()), undefined])
+        return torch.stack([undefined, self.labelled(targets).sum().double(), undefined])
+
+
+class _MaskedRegressionKind(RegressionKind):
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        self._check_shapes(outputs, targets)
+        labelled = self.labelled(targets)
+        loss = mse_loss(outputs, targets.where(labelled, outputs.detach()))
+        return loss / (labelled.sum().clamp(min=1).to(loss.dtype) / labelled.numel())
 
 
 class _CustomKind(TargetKind):
@@ -196,6 +207,8 @@ TARGET_KINDS: Final[Mapping[str, TargetKind]] = {
     kind.name: kind() for kind in (TargetKind, SequenceKind, SegmentationKind, MultiLabelKind, RegressionKind)
 }
 """The kinds by their name in ``data.task``."""
+MASKED_REGRESSION_KIND: Final = _MaskedRegressionKind()
+"""A regression whose loss is the mean over the targets that are not missing, which takes a few more operators."""
 CUSTOM_KIND: Final = _CustomKind()
 """Targets that only a criterion, or the model's own loss, can score."""
 

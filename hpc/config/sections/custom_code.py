@@ -4,7 +4,7 @@ import importlib.util
 import sys
 from dataclasses import fields
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Final, Self
 
 from pydantic import BeforeValidator, Field, JsonValue, model_validator
 
@@ -13,6 +13,8 @@ from structlearn.hpc.config.sections.src_layout import src_layout_advice
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, find_object, missing_object_message
 from structlearn.methods.options import IMPORT_PATH as IMPORT_PATH  # noqa: PLC0414
 from structlearn.methods.options import Flag, Text, section
+
+RELATIVE_L2: Final = "relative_l2"
 
 
 @section
@@ -57,8 +59,13 @@ def missing_module_problem(key: str, import_path: str) -> str | None:
 
 @section
 class Loss(CustomSection):
-    """A custom loss, which is minimized and recorded in place of the task's. Other keys than these are passed to it.
+    """A loss that is minimized and recorded in place of the task's: `relative_l2`, or a custom one.
 
+    `loss: relative_l2` is the mean of ||output - target|| / ||target|| over the samples of a regression, as the metric
+    of that name defines it. It is in the targets' own units, also if the model learns standardized ones. It has no
+    options, and gets outputs and targets as under `align`. Ranks and `accumulate` take the step of one large batch.
+
+    A custom loss gets the keys that are not listed here.
     A function is called as `function(outputs, targets, **keys)`. A class is constructed with the keys and then called
     with outputs and targets: `loss: {name: "torch.nn:CrossEntropyLoss", weight: [1, 24]}`. Either returns a scalar
     tensor. Alrao keeps its own loss.
@@ -93,11 +100,29 @@ class Loss(CustomSection):
       row for each sample; else it takes the mean over the batches, by their samples.
     """
 
+    name: Annotated[Text, Field(pattern=f"^{RELATIVE_L2}$|{IMPORT_PATH}")]
+    """`relative_l2`, or `package.module:function`."""
     align: Flag = False
     """Give the loss outputs and targets as the built-in one gets them: only the `logits` or `out` of a dict or an
     object, shifted by one position for a causal language model, and enlarged to the masks' size; one axis for a single
     number; and for torch's cross-entropy, the positions of a sequence as samples. This also changes the default of
     `data.convert_targets` to true."""
+
+    @model_validator(mode="after")
+    def _check_options(self) -> Self:
+        if self.is_built_in and self.options:
+            raise ValueError(f"{self.name} has no option {next(iter(self.options))}; leave it out")
+        return self
+
+    @property
+    def is_built_in(self) -> bool:
+        """Whether the loss is none of the user's code."""
+        return self.name == RELATIVE_L2
+
+    @property
+    def is_aligned(self) -> bool:
+        """Whether it gets outputs and targets as the task's own loss does."""
+        return self.align or self.is_built_in
 
 
 @section
@@ -124,6 +149,8 @@ class TaskSection(CustomSection):
       `evaluation.batch_size` to fix that size in evaluation.
     - After a change of the number of ranks, all get the state of rank 0.
     - The parameters of a task that is an `nn.Module` are trained with the model's, as those of a loss are.
+    - Methods that trace the model, such as `budget`, ScaLP and SHADE, take their example from the first call of `model`
+      within `loss`, and the FLOPs are those of that call. SHADE's term is that of the last call.
     - A task excludes the key `loss`, Alrao, regularizers that change the targets, and sparsity scores that need data.
     """
 

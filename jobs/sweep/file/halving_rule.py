@@ -164,7 +164,11 @@ def _differ_by_loss(configs: Sequence[Config]) -> bool:
 
 def losses_differ(configs: Sequence[Config]) -> bool:
     """Return whether the runs use different loss functions, so that their validation losses are not comparable."""
-    measures = [each.loss and (each.loss, getattr(each.data, "standardize_targets", False)) for each in configs]
+    standardized = [getattr(each.data, "standardize_targets", False) for each in configs]
+    measures = [  # a built-in loss is always in the targets' units
+        each.loss and (each.loss, is_standardized and not each.loss.is_built_in)
+        for each, is_standardized in zip(configs, standardized, strict=True)
+    ]
     return any(each != measures[0] for each in measures)
 
 

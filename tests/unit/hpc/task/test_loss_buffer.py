@@ -98,9 +98,17 @@ def test_a_loss_that_is_no_number_is_seen():
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
-def test_losses_of_other_formats_are_rounded_as_by_torch(dtype):
+def test_losses_of_other_formats_keep_their_values(dtype):
     values = torch.tensor([0.1, 1e-300, 1e300, -1e300], dtype=torch.float64).to(dtype)
     losses = LossBuffer(1, DEVICE)
     for value in values:
         losses.add(value)
-    assert losses.state_dict()["values"].tolist() == values.float().tolist()
+    assert losses.state_dict()["values"].tolist() == values.tolist()
+
+
+def test_a_loss_beyond_float32_replaces_undone_steps():
+    losses = LossBuffer(1, DEVICE)
+    for value in torch.tensor([1e40, torch.inf], dtype=torch.float64):
+        losses.add(value)
+    losses.undo(1, None)
+    assert losses.tolist() == [1e40, 1e40]

@@ -13,6 +13,8 @@ from torch.nn.functional import one_hot
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.task.loss_reduction import Reduction
+from structlearn.hpc.task.relative_l2 import RelativeL2Loss
 from structlearn.hpc.task.supervised import SupervisedTask
 
 pytestmark = pytest.mark.placed
@@ -239,3 +241,23 @@ def test_bfloat16_is_close_to_float32():
 def test_autocast_ends_with_the_answer():
     objective("classification", torch.bfloat16).predict(Spy(), batch("classification")[0])
     assert not torch.is_autocast_enabled("cpu")
+
+
+@pytest.mark.parametrize("criterion", [None, RelativeL2Loss(None, -1)])
+def test_a_step_with_missing_targets_needs_no_value_on_the_host(criterion):
+    values = torch.empty(4, 5, 3, device="meta")
+    deviation = torch.empty(3, dtype=torch.float64, device="meta")
+    reduction = criterion and Reduction("weighted")
+    task = SupervisedTask(
+        "regression",
+        values.device,
+        torch.float32,
+        deviation=deviation,
+        criterion=criterion,
+        reduction=reduction,
+        padded=True,
+    )
+    found = task.batch_loss(nn.Linear(3, 3, device="meta"), (values, values))
+    found.total().backward()
+    assert found.reported.is_meta
+    assert found.weight.is_meta
