@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 _SCORE: Final = re.compile(
     r"(?P<loss>loss(?!less)|error)"
-    r"|(?P<min>perplexity|bits per token|(?<![a-z])(err|ppl|r?mse|mae|mape|nll|[wc]er|fid)(?![a-z]))"
+    r"|(?P<min>perplexity|bits per token|relative l2|(?<![a-z])(err|ppl|r?mse|mae|mape|nll|[wc]er|fid)(?![a-z]))"
     r"|(?P<max>accuracy|auroc|precision|recall|specificity|reward|bleu|pearson|spearman|cohen kappa"
     r"|(acc|(?<![a-z])(f1|auc|m?iou|r2|dice|mcc))(?![a-z]))"
 )

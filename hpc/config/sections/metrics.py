@@ -18,7 +18,7 @@ ClassMetricName = Literal[
     "accuracy", "f1", "precision", "recall", "specificity", "auroc", "average_precision", "iou", "dice", "mcc",
     "cohen_kappa", "perplexity", "bits_per_token",
 ]  # fmt: skip
-RegressionMetricName = Literal["mae", "mse", "rmse", "mape", "r2", "pearson", "spearman"]
+RegressionMetricName = Literal["mae", "mse", "rmse", "mape", "relative_l2", "r2", "pearson", "spearman"]
 
 STANDARD_SCORES: Final = ("loss", "accuracy", "top5_accuracy", "task_loss")
 """The scores that a run records without being asked, where they apply."""
@@ -101,7 +101,15 @@ class ClassMetric(MetricSection):
 
 @section
 class RegressionMetric(MetricSection):
-    """A metric of predicted numbers, in the targets' own units. With several targets it is the mean over them."""
+    """A metric of predicted numbers, in the targets' own units. A missing target (NaN) does not count.
+
+    - `mae`, `mse` and `mape` are means over all values. `mape` is |error / target|, without the targets that are 0.
+    - `relative_l2` is the mean over the samples of ||error|| / ||target||. Under `data.channel_axis` it is taken for
+      each field of each sample. One whose target has the norm 0 is left out.
+    - `rmse` is the mean of each target's root mean squared error. In samples of two or more axes, a target is a field
+      with all its points: one under `data.channel_axis`, and else the whole sample.
+    - `r2`, `pearson` and `spearman` are taken over the samples, for each column or point, and then averaged.
+    """
 
     name: RegressionMetricName
 
@@ -121,7 +129,7 @@ class CustomMetric(CustomSection, MetricSection):
     |---|---|---|
     | classification, sequence, segmentation | logits (N, K) | classes (N,) |
     | multilabel | logits (N, K) | (N, K); an ignored label stays -100 |
-    | regression | (N, D) in float64, in the targets' units | the same |
+    | regression | (N, D) in float64, in the targets' units | the same; a missing one is NaN |
     | custom | the result of the task's `predict`, else the logits | the batch's targets |
 
     The metric is recorded under its name in snake case (`calibration_error`). A dict as its result gives one metric for

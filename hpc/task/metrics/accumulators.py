@@ -7,6 +7,7 @@ They are sent as safetensors.
 import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from functools import reduce
 from typing import Any
 
 import numpy as np
@@ -61,15 +62,21 @@ class SummedMetric(Accumulator):
     Args:
         sums: returns the float64 sums of a batch.
         finish: returns the result for the sums of all batches.
+        join: returns the sums of two batches together.
     """
 
-    def __init__(self, sums: Callable[[Predictions], Tensor], finish: Callable[[Tensor], Tensor]) -> None:
-        self._sums, self._finish = sums, finish
+    def __init__(
+        self,
+        sums: Callable[[Predictions], Tensor],
+        finish: Callable[[Tensor], Tensor],
+        join: Callable[[Tensor, Tensor], Tensor] = torch.add,
+    ) -> None:
+        self._sums, self._finish, self._join = sums, finish, join
         self._total: list[Tensor] = []
 
     def update(self, batch: Predictions) -> None:
         """Add a batch's sums."""
-        self._total = [sum(self._total, self._sums(batch))]
+        self._total = [reduce(self._join, [*self._total, self._sums(batch)])]
 
     def state(self) -> State:
         """Return the sums."""
@@ -77,7 +84,7 @@ class SummedMetric(Accumulator):
 
     def merge(self, states: Sequence[State]) -> None:
         """Add the sums of all ranks, on the CPU, where those of the others arrive."""
-        self._total = [torch.stack([state["total"][0].cpu() for state in states]).sum(0)]
+        self._total = [reduce(self._join, [state["total"][0].cpu() for state in states])]
 
     def compute(self) -> Tensor:
         """Return the function of the sums."""

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -23,6 +23,7 @@ from structlearn.hpc.config.sections.metrics import (
 )
 from structlearn.hpc.config.user_code import call_user_function, load_user_function
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.task.metrics import regression
 from structlearn.hpc.task.metrics.accumulators import (
     Accumulator,
     GatheredMetric,
@@ -33,7 +34,6 @@ from structlearn.hpc.task.metrics.accumulators import (
     is_torchmetric,
 )
 from structlearn.hpc.task.metrics.predictions import Predictions, UnsuitedMetricError
-from structlearn.hpc.task.metrics.regression import mean_r2, mean_rmse, regression_sums, sums_if_predicted
 from structlearn.hpc.task.supervised import SupervisedTask
 
 
@@ -48,7 +48,6 @@ class MetricEntry:
         build: makes it for the first batch, whose shapes give the number of classes.
         mode: its direction, if the configuration gives or implies one.
         prefix: of the names of a result that is a dict.
-        is_mean: whether it is recorded as the mean of its results, one for each target.
         is_fallback: whether it is the plain accuracy, which counts only where the task has none.
         is_from_loss: whether it is a perplexity that is the exponential of the task's loss, and needs no batches.
         is_default: whether nobody has asked for it. It is left out if it has no value, or if its name is taken.
@@ -60,7 +59,6 @@ class MetricEntry:
     build: Callable[[Predictions], Accumulator]
     mode: Mode | None = None
     prefix: str = ""
-    is_mean: bool = False
     is_fallback: bool = False
     is_from_loss: bool = False
     is_default: bool = False
@@ -92,14 +90,14 @@ def configured_entry(
     if isinstance(section, ClassMetric):
         build_class = partial(from_torchmetrics.build_class_metric, section, device=device, class_names=class_names)
         return MetricEntry(key, title, name, build_class, mode)
-    build_regression = partial(from_torchmetrics.build_regression_metric, section.name, device=device)
-    return MetricEntry(key, title, name, build_regression, mode, is_mean=True)
+    gathered = GatheredMetric(from_torchmetrics.mean_spearman, lambda batch: batch.numbers)
+    return MetricEntry(key, title, name, lambda _: gathered, mode)
 
 
 def default_regression_entry(name: str, task: SupervisedTask) -> MetricEntry:
     """Return the entry for one of the metrics that every regression records."""
-    _, finish = _SUMMED[name]
-    summed = SummedMetric(partial(sums_if_predicted, task), finish)
+    sums, finish, join = _SUMMED[name]
+    summed = SummedMetric(partial(regression.sums_if_predicted, task, sums), finish, join)
     return MetricEntry(name, name, name, lambda _: summed, mode_by_name(name), is_default=True)
 
 
@@ -172,11 +170,28 @@ def _cross_entropy_sums(batch: Predictions) -> Tensor:
     return torch.stack([losses.sum(), losses.new_full((), len(losses))])
 
 
-_SUMMED: Mapping[str, tuple[Callable[[Predictions], Tensor], Callable[[Tensor], Tensor]]] = {
-    "accuracy": (_accuracy_sums, lambda sums: sums[0] / sums[1]),
-    "perplexity": (_cross_entropy_sums, lambda sums: (sums[0] / sums[1]).exp()),
-    "bits_per_token": (_cross_entropy_sums, lambda sums: sums[0] / sums[1] / math.log(2)),
-    "rmse": (regression_sums, mean_rmse),
-    "r2": (regression_sums, mean_r2),
+def _mean(sums: Tensor) -> Tensor:
+    return sums[0] / sums[1]
+
+
+class _Formula(NamedTuple):
+    """The arguments of a `SummedMetric`."""
+
+    sums: Callable[[Predictions], Tensor]
+    finish: Callable[[Tensor], Tensor] = _mean
+    join: Callable[[Tensor, Tensor], Tensor] = torch.add
+
+
+_SUMMED: Mapping[str, _Formula] = {
+    "accuracy": _Formula(_accuracy_sums),
+    "perplexity": _Formula(_cross_entropy_sums, lambda sums: _mean(sums).exp()),
+    "bits_per_token": _Formula(_cross_entropy_sums, lambda sums: _mean(sums) / math.log(2)),
+    "mae": _Formula(regression.absolute_error_sums),
+    "mse": _Formula(regression.squared_error_sums),
+    "mape": _Formula(regression.relative_error_sums),
+    "relative_l2": _Formula(regression.relative_norm_sums),
+    "rmse": _Formula(regression.field_error_sums, regression.mean_rmse),
+    "r2": _Formula(regression.moments, regression.mean_r2, regression.join_moments),
+    "pearson": _Formula(regression.moments, regression.mean_pearson, regression.join_moments),
 }
 """The built-in metrics that need no torchmetrics."""

@@ -13,6 +13,7 @@ import torchmetrics
 from torch import Tensor
 from torch.nn.functional import one_hot
 from torchmetrics import classification
+from torchmetrics.functional.regression import spearman_corrcoef
 
 from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.config.sections.metrics import ClassMetric
@@ -27,10 +28,6 @@ _CLASS_METRICS: Final = {
     "accuracy": "Accuracy", "f1": "F1Score", "precision": "Precision", "recall": "Recall", "specificity": "Specificity",
     "auroc": "AUROC", "average_precision": "AveragePrecision", "iou": "JaccardIndex", "dice": "F1Score",
     "mcc": "MatthewsCorrCoef", "cohen_kappa": "CohenKappa",
-}  # fmt: skip
-_REGRESSION_METRICS: Final = {
-    "mae": "MeanAbsoluteError", "mse": "MeanSquaredError",
-    "mape": "MeanAbsolutePercentageError", "pearson": "PearsonCorrCoef", "spearman": "SpearmanCorrCoef",
 }  # fmt: skip
 _KEEP_CONFUSION_MATRIX: Final = ("JaccardIndex", "MatthewsCorrCoef", "CohenKappa", "ConfusionMatrix")
 
@@ -66,12 +63,11 @@ def build_class_metric(
     return TorchMetric(_MeanWhereDefined(metric, weighted=weighted) if ranks_samples else metric, feed, device)
 
 
-def build_regression_metric(name: str, batch: Predictions, device: torch.device) -> TorchMetric:
-    """Build a built-in metric of a regression. It may return a value for each target."""
-    options: dict[str, Any] = {} if name in {"mae", "mse", "mape"} else {"num_outputs": batch.numbers[0].shape[1]}
-    with warnings.catch_warnings(action="ignore", category=UserWarning):  # that Spearman's keeps all predictions
-        metric = getattr(torchmetrics, _REGRESSION_METRICS[name])(**options)
-    return TorchMetric(metric, family_feed(metric, batch), device)
+def mean_spearman(outputs: Tensor, targets: Tensor) -> Tensor:
+    """Return the mean rank correlation of the columns of outputs and targets [N, D], without the missing targets."""
+    columns = zip(outputs.T, targets.T, ~targets.T.isnan(), strict=True)
+    found = [spearman_corrcoef(predicted[known], true[known]) for predicted, true, known in columns if known.any()]
+    return torch.stack(found).mean() if found else targets.new_full((), torch.nan)
 
 
 def task_arguments(cls: type, batch: Predictions, given: Mapping[str, Any]) -> dict[str, Any]:

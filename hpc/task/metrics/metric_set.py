@@ -14,6 +14,7 @@ import torch
 from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.data_common import ChannelAxis
 from structlearn.hpc.config.sections.metrics import DEFAULT_REGRESSION_METRICS, RESERVED_NAMES, Mode
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.standardization import TargetScaler
@@ -51,6 +52,7 @@ class MetricSet:
         kind: the task's kind.
         scaler: by which regression targets were standardized.
         are_probabilities: as in `Predictions`.
+        field_axis: likewise.
 
     Attributes:
         all_entries: the argument `entries`.
@@ -68,8 +70,9 @@ class MetricSet:
         scaler: TargetScaler | None = None,
         *,
         are_probabilities: bool = False,
+        field_axis: ChannelAxis = None,
     ) -> None:
-        self._are_probabilities = are_probabilities
+        self._are_probabilities, self._field_axis = are_probabilities, field_axis
         self.all_entries, self._kind, self._scaler = entries, kind, scaler
         self.entries = [each for each in entries if not each.is_from_loss]
         self.modes: dict[str, Mode | None] = {}
@@ -86,7 +89,14 @@ class MetricSet:
 
     def update(self, outputs: Any, targets: Any, ranks: int = 1) -> None:
         """Add a batch of one of `ranks` ranks. An error is kept for :meth:`finish`, so that no rank is left waiting."""
-        batch = Predictions(outputs, targets, self._kind, self._scaler, are_probabilities=self._are_probabilities)
+        batch = Predictions(
+            outputs,
+            targets,
+            self._kind,
+            self._scaler,
+            are_probabilities=self._are_probabilities,
+            field_axis=self._field_axis,
+        )
         if self._error or batch.is_empty:
             return
         for index, entry in enumerate(self.entries):
@@ -247,7 +257,9 @@ def build_metrics(config: Config, task: Task, scaler: TargetScaler | None, label
     entries += task_entries(getattr(user, "metrics", None), task.device)
     if isinstance(task, SupervisedTask) and task.kind == "regression":
         entries += [default_regression_entry(name, task) for name in DEFAULT_REGRESSION_METRICS]
-    metrics = MetricSet(entries, task.kind, scaler, are_probabilities=task.gives_probabilities)
+    metrics = MetricSet(
+        entries, task.kind, scaler, are_probabilities=task.gives_probabilities, field_axis=task.field_axis
+    )
     if isinstance(task, CustomTask):
         metrics.origins.update(dict.fromkeys(task.metric_keys, "task"))
     return metrics
@@ -269,7 +281,7 @@ def _named_results(entry: MetricEntry, metric: Accumulator) -> list[_Result]:
     if isinstance(result, Mapping):
         named = {f"{entry.prefix}{key}": _to_number(value, key) for key, value in result.items()}
     else:
-        named = {entry.name: _to_number(result.mean() if entry.is_mean else result)}
+        named = {entry.name: _to_number(result)}
     return [(entry.title, name, value, mode, entry.is_fallback) for name, value in named.items()]
 
 

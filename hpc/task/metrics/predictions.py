@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.config.checks.metric_checks import unsuited_metric_advice
+from structlearn.hpc.config.sections.data_common import ChannelAxis
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import describe_tree
@@ -28,19 +29,27 @@ class Predictions:
         kind: the task's kind. If the shapes do not fit it, as may be with a custom task, they decide.
         scaler: by which regression targets were standardized.
         are_probabilities: whether the outputs for independent labels are probabilities, and not logits.
+        field_axis: the axis of the fields in a sample's targets.
     """
 
     def __init__(
-        self, outputs: Any, targets: Any, kind: str, scaler: TargetScaler | None, *, are_probabilities: bool = False
+        self,
+        outputs: Any,
+        targets: Any,
+        kind: str,
+        scaler: TargetScaler | None,
+        *,
+        are_probabilities: bool = False,
+        field_axis: ChannelAxis = None,
     ) -> None:
-        self._are_probabilities = are_probabilities
+        self._are_probabilities, self.field_axis = are_probabilities, field_axis
         self.are_tensors = isinstance(outputs, Tensor) and isinstance(targets, Tensor)
         self.kind = _fitting_kind(outputs, targets, kind) if self.are_tensors else "custom"
-        if self.kind == "regression":
+        if self.kind == "regression" and scaler is not None:
+            scaler = scaler.to(outputs.device)
+            outputs, targets = scaler.restore(outputs), scaler.restore_targets(targets)
+        elif self.kind == "regression":
             outputs, targets = outputs.double(), targets.double()
-            if scaler is not None:
-                std, mean = scaler.std.to(outputs.device), scaler.mean.to(outputs.device)
-                outputs, targets = outputs * std + mean, targets * std + mean
         self.outputs, self.targets = outputs, targets
 
     @property
@@ -98,7 +107,7 @@ class Predictions:
 
     @cached_property
     def numbers(self) -> tuple[Tensor, Tensor]:
-        """Predicted and true numbers [N, D] of a regression, in float64."""
+        """Predicted and true numbers [N, D] of a regression, in float64. A missing target is nan."""
         if self.kind not in {"regression", "custom"}:
             raise UnsuitedMetricError(unsuited_metric_advice(self.kind))
         if not self._has_target_for_each_output:

@@ -8,6 +8,7 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from devices import DEVICE, rng_state
@@ -35,10 +36,10 @@ def _support(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[3] / "support")
 
 
-def build(entries, kind, scaler=None, objects=None):
+def build(entries, kind, scaler=None, objects=None, axis=None):
     sections = map(SECTION.validate_python, entries)
     made = [configured_entry(f"metrics.{index}", each, DEVICE) for index, each in enumerate(sections)]
-    return MetricSet([*made, *task_entries(objects, DEVICE)], kind, scaler)
+    return MetricSet([*made, *task_entries(objects, DEVICE)], kind, scaler, field_axis=axis)
 
 
 def evaluate(metrics, outputs, targets, comm=None, loss=1.0):
@@ -129,6 +130,43 @@ def test_regression_metrics_are_in_the_units_of_the_targets(columns, std, mean):
     assert found == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.parametrize(("unit", "offset"), [(1e-24, 0), (1e20, 0), (1, 1e9)])
+def test_regression_metrics_hold_in_any_unit_and_leave_out_missing_targets(unit, offset):
+    outputs, targets = (each.double() + offset for each in numbers(3))
+    targets[::3, 0] = targets[:40, 1] = targets[:, 2] = math.nan
+    columns = [np.stack([targets[:, index], outputs[:, index]]) for index in range(3)]
+    columns = [each[:, ~np.isnan(each[0])] for each in columns]
+    cells = np.concatenate(columns, 1)
+    expected = {
+        "mae": sk.mean_absolute_error(*cells) * unit,
+        "mse": sk.mean_squared_error(*cells) * unit**2,
+        "mape": sk.mean_absolute_percentage_error(*cells),
+        "rmse": np.mean([sk.root_mean_squared_error(*each) for each in columns[:2]]) * unit,
+        "r2": np.mean([sk.r2_score(*each) for each in columns[:2]]),
+        "pearson": np.mean([stats.pearsonr(*each)[0] for each in columns[:2]]),
+        "spearman": np.mean([stats.spearmanr(*each)[0] for each in columns[:2]]),
+    }
+    found = evaluate(build(list(expected), "regression"), outputs * unit, targets * unit)
+    assert found == pytest.approx(expected, rel=1e-5, abs=0)
+
+
+@pytest.mark.parametrize("kind", ["regression", "custom"])
+@pytest.mark.parametrize(("shape", "axis", "count"), [((2, 6), 0, 2), ((2, 6), None, 1), ((12,), "none", 1)])
+def test_the_errors_of_a_field_are_over_all_its_points(kind, shape, axis, count):
+    outputs, targets = (each.double() * torch.arange(1, 13) for each in numbers(12))
+    targets[7] = 0
+    errors, true = (each.numpy().reshape(90, count, -1) for each in (outputs - targets, targets))
+    others = np.arange(90) != 7
+    expected = {
+        "rmse": np.sqrt(np.mean(errors**2, (0, 2))).mean(),
+        "relative_l2": np.mean(np.linalg.norm(errors[others], axis=2) / np.linalg.norm(true[others], axis=2)),
+        "mape": sk.mean_absolute_percentage_error(targets[others], outputs[others]),
+    }
+    metrics = build(list(expected), kind, axis=axis)
+    assert evaluate(metrics, outputs.view(90, *shape), targets.view(90, *shape)) == pytest.approx(expected)
+    assert metrics.mode("relative_l2") == "min"
+
+
 def test_custom_metrics_get_their_names_options_and_directions_and_start_afresh():
     outputs, targets = classes(4, 20, 7)
     logits, true = outputs[targets >= 0], targets[targets >= 0]
@@ -196,7 +234,8 @@ def on_ranks(make, outputs, targets, sizes):
 @pytest.mark.parametrize("kind", ["classification", "regression"])
 def test_ranks_with_uneven_shards_or_none_agree_with_one(kind, sizes):
     if kind == "regression":
-        data, make = numbers(2), partial(build, ["rmse", "r2", "pearson", "spearman", "torchmetrics:R2Score"], kind)
+        entries = ["rmse", "r2", "mape", "relative_l2", "pearson", "spearman", "torchmetrics:R2Score"]
+        data, make = numbers(2), partial(build, entries, kind)
     else:
         entries = ["f1", "auroc", "mcc", "perplexity", f"{MINE}:median_margin", f"{MINE}:RowCount"]
         data, make = classes(4, 90), lambda: build(entries, kind, objects=[import_module(MINE).hard_cases()])
