@@ -28,7 +28,7 @@ def multilabel_targets(values: npt.NDArray[Any], what: str, names: Sequence[str]
             f"{what} are {values.dtype} of the shape {values.shape[1:]} for each sample, but data.task: multilabel "
             f"needs a row with 0 or 1 for each label; convert them, for example with scikit-learn's MultiLabelBinarizer"
         )
-    rows = values.reshape(len(values), -1).astype(np.float32, order="C")
+    rows = mark_unknown_labels(values.reshape(len(values), -1).astype(np.float32, order="C"))
     if not (allowed := ((rows >= 0) & (rows <= 1)) | (rows == IGNORE_INDEX)).all():
         row, column = np.argwhere(~allowed)[0].tolist()
         label = repr(names[column]) if names else column
@@ -38,6 +38,11 @@ def multilabel_targets(values: npt.NDArray[Any], what: str, names: Sequence[str]
             f"data.task: classification"
         )
     return torch.from_numpy(rows)
+
+
+def mark_unknown_labels(rows: npt.NDArray[np.float32]) -> npt.NDArray[np.float32]:
+    """Return targets with -100 in place of nan, if a sample has several."""
+    return np.where(np.isnan(rows), np.float32(IGNORE_INDEX), rows) if rows[:1].size > 1 else rows
 
 
 def check_labels_vary(targets: Tensor, what: str) -> None:

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data.custom.arrays import Array, to_finite_float32, to_tensor
+from structlearn.hpc.data.custom.arrays import COMPLEX_ADVICE, Array, to_finite_float32, to_tensor
 from structlearn.hpc.data.custom.masks import (
     MAX_UNCHECKED_CLASSES,
     WHITE,
@@ -25,7 +25,7 @@ from structlearn.hpc.data.custom.masks import (
 )
 from structlearn.hpc.data.dataset import PartName, Task
 from structlearn.hpc.data.integer_targets import are_mostly_distinct
-from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
+from structlearn.hpc.data.multilabel_targets import check_labels_vary, mark_unknown_labels, multilabel_targets
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.reading.lazy_rows import Rows, row_blocks
 from structlearn.hpc.data.stratified_sampling import BLOCK_SAMPLES
@@ -78,12 +78,13 @@ def infer_task(batches: Sequence[Array], inputs: Any, what: str, *, guesses: boo
         ConfigError: the task is ambiguous.
     """
     targets = batches[0]
+    _refuse_complex(targets, what)
     task = guess_task(batches, inputs) if guesses else _certain_task(targets, inputs)
     if task is not None:
         return task
     single = targets.shape[1:] in {(), (1,)}
     found = f"{targets.dtype} {targets.shape}"
-    if targets.ndim == 2 and not single and are_flags(batches):
+    if targets.ndim == 2 and not single and are_flags([np.nan_to_num(each) for each in batches]):
         raise ConfigError(
             f"data.task: {what} are whole numbers ({found}), all zeros and ones, which suit several tasks; set "
             f"data.task: multilabel, sequence or regression. The multi-label loss is BCEWithLogitsLoss; if a single 1 "
@@ -94,6 +95,11 @@ def infer_task(batches: Sequence[Array], inputs: Any, what: str, *, guesses: boo
         f"data.task: {what} are whole numbers ({found}), which may be classes or quantities; set data.task: "
         f"{'classification' if single else 'sequence'}, or regression{advice}"
     )
+
+
+def _refuse_complex(targets: Array, what: str) -> None:
+    if targets.dtype.kind == "c":
+        raise ConfigError(f"{what} are {targets.dtype}, but {COMPLEX_ADVICE}")
 
 
 def _certain_task(targets: Array, inputs: Tensor) -> Task | None:
@@ -184,7 +190,8 @@ class TargetEncoding:
     - multilabel: float32 (N, K), from 0 to 1;
     - regression: float64 of any shape (float32 if given as float32); scalars become (N, 1).
 
-    The class -100 marks padding or an unlabelled sample, and is kept.
+    The class -100 marks padding or an unlabelled sample, and is kept. One of a sample's several targets may be missing:
+    nan stays in a regression, and becomes -100 among labels.
 
     Attributes:
         task: the kind of task.
@@ -213,6 +220,7 @@ class TargetEncoding:
         Raises:
             ConfigError: they do not suit the task.
         """
+        _refuse_complex(given, what)
         if self.task == "classification":
             return _class_column(given, what)
         if self.task == "segmentation" and self.input_axes is not None:
@@ -233,7 +241,9 @@ class TargetEncoding:
                 f"{what} are {given.dtype} {given.shape}, but data.task: {self.task} needs {description}; convert "
                 f"them, or set another data.task"
             )
-        return given.astype(np.float32) if self.task == "multilabel" else _whole_numbers(given, what)
+        return (
+            mark_unknown_labels(given.astype(np.float32)) if self.task == "multilabel" else _whole_numbers(given, what)
+        )
 
     def encode(self, checked: Array, what: str) -> Tensor:
         """Return the result of :meth:`check` as the loss takes it. Raises ConfigError for an unknown class."""
@@ -420,17 +430,23 @@ def _regression_targets(values: Array, what: str, *, single: bool) -> Array:
     With `single`, the values belong to one sample, which `what` names.
 
     Raises:
-        ConfigError: they are not numbers, or not finite as float32.
+        ConfigError: they are not numbers, or not finite as float32. Only one of several targets may be nan.
     """
     if values.dtype.kind == "U":
         raise ConfigError(
             f"{what} are text, but a regression needs numbers; convert them, or set data.task: classification"
         )
     given = to_tensor(values)
-    to_finite_float32(given, what, single=single)
+    may_be_missing = given.is_floating_point() and math.prod(given.shape[1:]) > 1 and given.sum().isnan()
+    to_finite_float32(given.masked_fill(given.isnan(), 0) if may_be_missing else given, what, single=single)
     return (given if given.dtype == torch.float32 else given.double()).numpy()
 
 
 def _is_integral(values: Array) -> bool:
+    """Return whether floats are whole numbers or missing, and not only because they are too large for fractions."""
+    limit = np.float64(max(MAX_CLASSES, 2 ** np.finfo(values.dtype).nmant))
     with np.errstate(invalid="ignore"):
-        return all((block == np.floor(block)).all() for block in row_blocks(values))
+        return all(
+            (((block == np.floor(block)) & (np.abs(block) < limit)) | np.isnan(block)).all()
+            for block in row_blocks(values)
+        )

@@ -54,6 +54,10 @@ class TableOptions(NamedTuple):
     """The marks that the model has as classes. They stay classes in any target."""
     keep: Sequence[str] = ()
     new_categories: Literal["refuse", "allow"] = "refuse"
+    needs_all_targets: bool = False
+    """Take a row that lacks any of its targets for unlabelled, because a begun run has done so."""
+    group: str | None = None
+    """The column whose groups are read. `ignore` keeps it from the inputs."""
 
     @property
     def missing_in_targets(self) -> Sequence[str] | None:
@@ -65,8 +69,11 @@ class TableOptions(NamedTuple):
         """Return the options that a ``data`` section sets, given the metadata of the model's training data, if any."""
         if not isinstance(config, Tabular):
             return cls()
+        ignore, group = config.columns.ignore, config.columns.group
+        if group is not None:
+            ignore += (group,)
         return cls(
-            config.columns.ignore, config.columns.categorical, config.missing, config.decimal, config.day_first,
+            ignore, config.columns.categorical, config.missing, config.decimal, config.day_first,
             config.unlabelled, config.header, config.encoding, (trained or {}).get("default_decimal"),
             keep=config.columns.keep, new_categories=config.new_categories,
         )  # fmt: skip
@@ -81,7 +88,7 @@ class FrameConverter:
     """
 
     def __init__(self, path: str, frame: Frame, roles: ColumnRoles, options: TableOptions, *, numeric: bool) -> None:
-        """Keep the rows that have targets, which are `numeric` or classes. `path` names the frame in errors."""
+        """Keep the rows that have a target, which is `numeric` or a class. `path` names the frame in errors."""
         self._path, self._frame, self._roles, self._options = path, frame, roles, options
         self.notes, self.has_row_numbers, self._has_classes = list(frame.notes), False, not numeric
         self._types = {number: each.kind for number, each in frame.cells.dtypes.items()}
@@ -90,10 +97,10 @@ class FrameConverter:
         if not options.every_row:
             self._check_no_totals_row()
         absent = {i: _missing_targets(self._cells[i], options, numeric=numeric) for i in roles.targets}
-        for number, rows in absent.items():
-            if rows.any() and (options.unlabelled == "refuse" or rows.all()):
-                self._raise_unlabelled(number, int(rows.argmax()), numeric=numeric)
-        if (lacking := np.any(list(absent.values()), axis=0)).any():
+        lacking = (np.any if options.needs_all_targets else np.all)(list(absent.values()), axis=0)
+        if absent and lacking.any():
+            if options.unlabelled == "refuse" or lacking.all():
+                self._raise_unlabelled(roles.targets[0], int(lacking.argmax()), numeric=numeric)
             self.notes.append(f"left out {format_count(int(lacking.sum()), 'row')} {UNLABELLED}")
             self._frame = frame.select_rows(np.flatnonzero(~lacking))
             self._cells = self._read_cells()
@@ -114,7 +121,7 @@ class FrameConverter:
         return tuple(found), rows
 
     def regression_target(self, number: int) -> Floats:
-        """Return the values of a regression target."""
+        """Return the values of a regression target, with NaN where missing."""
         column = self._infer_column(number)
         if not isinstance(column, Column) or column.kind == "category":
             column = Column(self._frame.names[number])
@@ -130,6 +137,16 @@ class FrameConverter:
     def class_target(self, number: int) -> TextColumn:
         """Return the values of a classification target."""
         return cells.as_text_column(self._cells[number])
+
+    def convert_groups(self) -> npt.NDArray[np.int64] | None:
+        """Return the number of each row's group; None without such a column."""
+        if (number := self._roles.group) is None:
+            return None
+        codes = cells.as_text_column(cells.cells_from_series(self._frame.cells[number], self._options.missing)).codes
+        if (codes < 0).any():
+            advice = "where data.columns.group needs an id; fill it in, with one of its own for a row without a group"
+            self._raise_at_cell(number, int(codes.argmin()), advice)
+        return codes.astype(np.int64)
 
     def _read_cells(self) -> dict[int, ColumnCells]:
         missing = dict.fromkeys(self._roles.inputs, self._options.missing)
@@ -240,9 +257,10 @@ class FrameConverter:
         advice = "set data.unlabelled: drop, which leaves out all such rows"
         if self._options.unlabelled == "drop":
             line, advice = "every row", "name another data.target"
+        others = ", as are the others" if len(self._roles.targets) > 1 else ""
         raise RunError(
-            f"{self._path}: the target {self._frame.names[number]!r} is missing{shown} in {line}; fill it in, or "
-            f"{advice}{other}"
+            f"{self._path}: the target {self._frame.names[number]!r} is missing{shown} in {line}{others}; fill it in, "
+            f"or {advice}{other}"
         )
 
     def _check_no_totals_row(self) -> None:

@@ -25,7 +25,7 @@ class NpzArrays(NamedTuple):
     names: tuple[str, ...]
     """Names of the targets."""
     targets: Array
-    """(N, D): float64 and finite as float32 if numeric targets were requested; otherwise as stored."""
+    """(N, D): float64, finite as float32 or, among several, NaN; as stored unless numbers were requested."""
 
 
 def read_npz(path: Path, targets: tuple[str, ...] | None, *, numeric: bool) -> NpzArrays:
@@ -44,7 +44,8 @@ def read_npz(path: Path, targets: tuple[str, ...] | None, *, numeric: bool) -> N
                 f"({len(inputs)},) or ({len(inputs)}, targets) is expected"
             )
         if numeric:
-            _check_finite(path, name, target)
+            may_be_missing = target.dtype.kind == "f" and (len(wanted) > 1 or target[:1].size > 1)
+            _check_finite(path, name, np.where(np.isnan(target), 0, target) if may_be_missing else target)
         columns.append(target.reshape(len(target), -1))
         width = columns[-1].shape[1]
         names += [name] if width == 1 else [f"{name}[{i}]" for i in range(width)]

@@ -19,7 +19,7 @@ from structlearn.hpc.data.dataset import EncodedParts, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
-from structlearn.hpc.data.split_facts import ROW_NUMBERS_KEY
+from structlearn.hpc.data.split_facts import MISSING_TARGETS_KEY, ROW_NUMBERS_KEY
 from structlearn.hpc.data.tables.cells import fold_spelling, is_missing, quote_short
 from structlearn.hpc.data.tables.column_encoding import Column, encode_rows, fit_columns, group_spellings
 from structlearn.hpc.data.tables.column_roles import TableSchema, format_names
@@ -64,8 +64,12 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
         options = options._replace(trained_marks=frozenset(filter(is_missing, prior.classes)))
     if prior.resumed:
         options = options._replace(new_categories="allow")
+    began_with_whole_rows = bool(prior.recorded and MISSING_TARGETS_KEY not in prior.recorded)
+    options = options._replace(needs_all_targets=began_with_whole_rows and config.unlabelled == "drop")
     if begun := TableSchema.from_metadata(prior.recorded or {}):
         options = options._replace(keep=[*options.keep, *(column.name for column in begun.columns)])
+    if prior.evaluated is None:
+        options = options._replace(group=config.columns.group)
     pretrained = TableSchema.from_metadata(prior.sources[0].metadata) if prior.sources else None
     inherited = _read_tables_like(config, files, pretrained, options) if pretrained else None
     tables = inherited or _read_tables(config, files, known, options)
@@ -75,7 +79,9 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     for table in tables.values() if prior.evaluated else ():
         if skipped := table.row_notes():
             print_notice(f"{table.path}: {'; '.join(skipped)}")
+    missing = sum(int(_missing_cells(table).sum()) for table in tables.values())
     notes = list(main.notes)
+    notes += [f"ignores {format_count(missing, 'missing target')}"] if missing else []
     for table in list(tables.values())[1:]:
         notes += [f"{table.path.name}: {note}" for note in table.notes if note not in main.notes]
     if inherited:  # encoded before the split, so that rows are recognized as those that the weights have seen
@@ -90,7 +96,10 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     valid, test, chosen = parts.get("valid"), parts.get("test"), _detected_options(main)
     details: dict[str, Any] = {"default_decimal": options.default_decimal} if options.default_decimal else {}
     details |= {ROW_NUMBERS_KEY: True} if main.has_row_numbers else {}
-    return RawDataset(parts[first], valid, test, labels, config.task, (), details, finish=finish, chosen=chosen)
+    details |= {MISSING_TARGETS_KEY: True} if missing else {}
+    return RawDataset(
+        parts[first], valid, test, labels, config.task, (), details, finish=finish, chosen=chosen, groups=main.groups
+    )
 
 
 def _detected_options(table: Table) -> dict[str, Any]:
@@ -112,6 +121,9 @@ def _table_targets(
 ) -> tuple[tuple[str, ...], dict[str, npt.NDArray[Any]]]:
     """Return the names of the outputs, and the targets of each part."""
     main = next(iter(tables.values()))
+    if prior.evaluated is None and (is_empty := _missing_cells(main).all(0)).any():
+        name = main.target_names[int(is_empty.argmax())]
+        raise RunError(f"{main.path}: the target {name!r} is missing in every row; leave it out of data.target")
     if config.task == "regression":
         return main.target_names, {part: np.ascontiguousarray(table.targets) for part, table in tables.items()}
     if config.task == "multilabel":
@@ -124,6 +136,11 @@ def _table_targets(
         check_classes(main, labels, sure=prior.resumed or declared)
     targets = {part: class_indices(table, labels, main) for part, table in tables.items()}
     return spell_as_trained(labels, prior.evaluated["labels"]) if prior.evaluated else labels, targets
+
+
+def _missing_cells(table: Table) -> npt.NDArray[np.bool_]:
+    """Return a mask of a table's missing targets, (rows, targets). No class is missing."""
+    return np.isnan(table.targets) if isinstance(table.targets, np.ndarray) else np.zeros((1, 1), np.bool_)
 
 
 def _label_columns(config: Tabular, tables: Mapping[str, Table], *, scoring: bool) -> dict[str, npt.NDArray[Any]]:
@@ -166,7 +183,7 @@ def _read_tables(
     """Read the table of each part, the training table first."""
     first = "train" if "train" in files else "all"
     main = _read_part(config, files[first], known, options)
-    tables = {first: main}
+    tables, options = {first: main}, options._replace(group=None)
     for part, path in files.items():
         if part != first:
             tables[part] = _read_part(config, path, known or (main.layout if main.columns else None), options)
@@ -275,8 +292,11 @@ def _summarize_table(layout: TableSchema, labels: Sequence[str], parts: Sequence
     if parts[0].targets.dtype == torch.float32:  # those of a regression are float64
         learns = f"predicts {format_count(len(labels), 'label')} ({_format_first(names)})"
     elif parts[0].targets.dtype.is_floating_point:
-        values = torch.cat([part.targets[:] for part in parts]).T
-        ranges = [f"{name} from {each.min():g} to {each.max():g}" for name, each in zip(names, values, strict=True)]
+        values = [each[~each.isnan()] for each in torch.cat([part.targets[:] for part in parts]).T]
+        ranges = [
+            f"{name} from {each.min():g} to {each.max():g}" if len(each) else name
+            for name, each in zip(names, values, strict=True)
+        ]
         learns = f"predicts {_format_first(ranges, 100)}"
     else:
         learns = f"{names[0]} has {len(labels)} classes ({_format_first(labels)})"

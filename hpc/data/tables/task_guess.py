@@ -141,4 +141,5 @@ def _read_for_task(
 
 
 def _varies(table: Table) -> bool:
-    return bool(np.ptp(np.asarray(table.targets), axis=0).any())
+    targets = np.asarray(table.targets)
+    return bool((np.fmax.reduce(targets) > np.fmin.reduce(targets)).any())

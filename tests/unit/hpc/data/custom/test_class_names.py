@@ -117,7 +117,7 @@ def test_frames_of_the_parts_may_order_their_columns_differently(load_custom: Lo
 
 @pytest.mark.parametrize("index", [3, 21])
 @pytest.mark.parametrize("part", ["train", "test"])
-@pytest.mark.parametrize(("where", "bad"), [("inputs", np.nan), ("inputs", -np.inf), ("targets", np.nan)])
+@pytest.mark.parametrize(("where", "bad"), [("inputs", np.nan), ("inputs", -np.inf), ("targets", np.inf)])
 def test_a_value_that_is_not_finite_is_named_by_its_sample(
     load_custom: Loaded, part: str, index: int, where: str, bad: float
 ) -> None:

@@ -157,7 +157,7 @@ def test_labels_are_named_by_columns_or_classes(load_custom: Loaded) -> None:
         ("segmentation", FLAGS[:, 0], "set data.task: classification"),
         ("segmentation", MASKS * 0, "only the class 0"),
         ("multilabel", FLAGS * 2, "have 2 for the label"),
-        ("multilabel", np.where(FLAGS, np.nan, 0), "mark a label that is unknown with -100"),
+        ("multilabel", np.where(FLAGS, np.inf, 0), "mark a label that is unknown with -100"),
         ("multilabel", MASKS, "a row with 0 or 1 for each label"),
         ("multilabel", FLAGS * 0, "are all 0"),
         ("auto", MASKS * 50, "set data.task: segmentation"),

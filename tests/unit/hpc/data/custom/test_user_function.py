@@ -152,7 +152,7 @@ HOLED[5, 1] = np.nan
         ({"train": (ROWS, CLASSES), "test": (ROWS[:, :2], CLASSES)}, "float32 (2,) for 'test', but float32 (3,) for"),
         ({"train": (IMAGES, CLASSES), "test": (IMAGES / 255, CLASSES)}, "float32 (2, 4, 5) for 'test', but uint8"),
         ((HOLED, CLASSES), "the inputs of 'train' have nan at [5, 1], but finite float32 numbers are needed"),
-        ((ROWS, HOLED), "the targets of 'train' have nan at [5, 1]"),
+        ((ROWS, HOLED[:, 1]), "the targets of 'train' have nan at [5]"),
         ((RAGGED, [0, 1]), "the inputs of 'train' have samples of different sizes, such as (3, 2) and (3, 4)"),
         (([[1.0], [1.0, 2.0]], [0, 1]), "the inputs of 'train' have samples of different sizes"),
         ((np.array([{}, 3]), [0, 1]), "the inputs of 'train' are an array of Python objects, such as dict"),
