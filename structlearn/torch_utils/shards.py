@@ -13,13 +13,14 @@ from torch.nn.utils import get_total_norm
 from structlearn.torch_utils.fsdp_modules import is_under_fsdp
 from structlearn.torch_utils.traffic import count_all_gather
 
+_PLAIN_TYPES: Final = (Tensor, nn.Parameter)
 _USAGE: Final = "_structlearn_is_used"
 """An attribute of a sharded parameter. A table would need weak references, which torch's `swap_tensors` refuses."""
 
 
 def is_sharded(tensor: object) -> bool:
     """Return whether a value is a DTensor."""
-    return type(tensor) is not Tensor and hasattr(tensor, "device_mesh")
+    return type(tensor) not in _PLAIN_TYPES and hasattr(tensor, "device_mesh")
 
 
 def has_shards(model: nn.Module) -> bool:

@@ -39,8 +39,8 @@ def _sample_view(tensor: Tensor, turn: int) -> Tensor:
     return values.reshape(-1)[turn % stride :: stride]
 
 
-def _address(parameter: Tensor) -> int:
-    return (parameter if type(parameter) is nn.Parameter else real_view(parameter)).data_ptr()
+def _shard_address(parameter: Tensor) -> int:
+    return real_view(parameter).data_ptr()
 
 
 class _Sample:
@@ -48,7 +48,9 @@ class _Sample:
 
     def __init__(self, parameters: dict[str, Tensor], turn: int) -> None:
         self.parameters, self._turn = parameters, turn
-        self._addresses = list(map(_address, parameters.values()))
+        are_plain = all(type(each) is nn.Parameter for each in parameters.values())
+        self._address: Callable[[Tensor], int] = Tensor.data_ptr if are_plain else _shard_address
+        self._addresses = list(map(self._address, parameters.values()))
         self._layouts = [(each.shape, each.stride()) for each in parameters.values()]
         self._views = [_sample_view(each, turn) for each in parameters.values()]
         self._sizes = list(map(len, self._views))
@@ -58,7 +60,7 @@ class _Sample:
         self._kept = torch.cat(self._views)
 
     def has_moved(self) -> bool:
-        return list(map(_address, self.parameters.values())) != self._addresses
+        return list(map(self._address, self.parameters.values())) != self._addresses
 
     def by_name(self) -> dict[str, Tensor]:
         return dict(zip(self.parameters, self._parts(), strict=True))
