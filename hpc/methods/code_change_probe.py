@@ -3,10 +3,15 @@
 Old weights still load into a model whose ReLUs have become tanhs, but give different outputs. Rejected: a checksum of
 the source, which depends on every comment but not on what the source imports; and the model's ``repr``, which does not
 show ``forward``.
+
+Only a pass at the full length shows a changed attention window. It runs on the GPU, if this process has one. Rejected:
+taking it at the first checkpoint, which costs as much; and the first step's outputs, which depend on the initial
+weights, the dropout and the precision.
 """
 
 import copy
 import math
+from contextlib import suppress
 from enum import IntEnum
 from typing import Final
 
@@ -19,6 +24,9 @@ from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.methods.sharded_analysis import has_long_sequences, shorten_sequences
 from structlearn.tasks.batch_tree import Batch, iter_tensors, map_tensors
 from structlearn.tasks.model_call import ModelCall
+from structlearn.torch_utils.backend_precision import full_precision
+from structlearn.torch_utils.fused_attention import FusedAttention
+from structlearn.torch_utils.restore_state import current_device, preserve_python_rng_state, preserve_rng_state
 from structlearn.torch_utils.seeding import make_generator
 
 _MAX_OUTPUTS: Final = 64
@@ -75,6 +83,11 @@ def needs_repeat(stored: Tensor | None, now: Tensor | None) -> bool:
     return stored is not None and now is not None and _inputs_of(now) not in {_inputs_of(stored), _Inputs.SHORT_EXAMPLE}
 
 
+def has_long_sample(probe: Tensor | None) -> bool:
+    """Return whether a probe shows that the model takes long sequences of tokens."""
+    return probe is not None and _inputs_of(probe) is _Inputs.ONE_LONG_SAMPLE
+
+
 def _inputs_of(probe: Tensor) -> _Inputs:
     return _Inputs((probe.dim() - 1) // 2)
 
@@ -95,7 +108,7 @@ def _take_probe(config: ModelConfig, model: nn.Module, example: Batch, kind: _In
             }
             for number, parameter in last_writers.values():
                 _fix_weights(number, parameter)
-            return torch.cat([_some_outputs(copied, batch) for batch in _batches(example, kind)]).view(shape)
+            return torch.cat([_outputs_anywhere(copied, batch) for batch in _batches(example, kind)]).view(shape)
     except Exception:  # noqa: BLE001 - it is the user's code: perhaps it runs on another device only
         return None
 
@@ -115,6 +128,33 @@ def _batches(example: Batch, kind: _Inputs) -> list[Batch]:
         example = shorten_sequences(example)
     is_numbers = isinstance(example, Tensor) and example.is_floating_point()
     return [_uniform(generator, example) if is_numbers else map_tensors(torch.clone, example)]
+
+
+def _outputs_anywhere(model: nn.Module, batch: Batch) -> Tensor:
+    """Return some outputs. Long sequences go to the GPU, if it gives the host's outputs for short ones.
+
+    It does not if the model draws random numbers, or takes a 16-bit kernel there. A probe must hold on any machine.
+    """
+    host, device = torch.device("cpu"), current_device()
+    if device != host and has_long_sequences(batch):
+        with suppress(Exception), full_precision(), FusedAttention():  # the model may need its length, or more memory
+            short = shorten_sequences(batch)
+            expected, found = (_outputs_of_copy(model, short, each) for each in (host, device))
+            if not probes_differ(expected, found, _TOLERANCE / 10):
+                return _outputs_of_copy(model, batch, device)
+    return _some_outputs(model, batch)
+
+
+def _outputs_of_copy(model: nn.Module, batch: Batch, device: torch.device) -> Tensor:
+    """Return some outputs of a copy on a device, where matrices still share their memory."""
+    distinct = {(each.data_ptr(), each.shape): each for each in model.parameters()}
+    moved = {key: each.to(device) for key, each in distinct.items()}
+    memo = {
+        id(each): nn.Parameter(moved[each.data_ptr(), each.shape], each.requires_grad) for each in model.parameters()
+    }
+    with preserve_rng_state(device), preserve_python_rng_state():
+        copied = copy.deepcopy(model, memo).to(device)
+        return _some_outputs(copied, map_tensors(lambda each: each.to(device, copy=True), batch)).cpu()
 
 
 def _some_outputs(model: nn.Module, batch: Batch) -> Tensor:
@@ -154,9 +194,9 @@ def _uniform(generator: np.random.Generator, like: Tensor) -> Tensor:
     return torch.from_numpy(np.asarray(generator.uniform(-1, 1, tuple(like.shape)))).to(like)
 
 
-def probes_differ(before: Tensor | None, now: Tensor | None) -> bool:
+def probes_differ(before: Tensor | None, now: Tensor | None, tolerance: float = _TOLERANCE) -> bool:
     """Return whether two probes show that a model computes a different function; False if they do not compare."""
     if before is None or now is None or before.dim() != now.dim():
         return False
     size = before.nan_to_num(0, 0, 0).abs().max()
-    return before.shape != now.shape or not torch.allclose(before, now, 0, float(_TOLERANCE * size), equal_nan=True)
+    return before.shape != now.shape or not torch.allclose(before, now, 0, float(tolerance * size), equal_nan=True)

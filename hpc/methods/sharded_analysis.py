@@ -108,6 +108,13 @@ def has_long_sequences(batch: Batch) -> bool:
     return max(_long_lengths(batch), default=0) >= LONG_SEQUENCE
 
 
+def find_model_call(model: nn.Module, example: Batch) -> ModelCall:
+    """Return how a model on the host takes a batch. Its trial with labels gets short sequences, if it takes them."""
+    is_long_tree = not isinstance(example, Tensor) and has_long_sequences(example)
+    shortens = is_long_tree and _takes_short_sequences(model, example)
+    return ModelCall.for_model(model, shorten_sequences(example) if shortens else example)
+
+
 def _long_lengths(batch: Batch) -> set[int]:
     tokens = [tensor for tensor in iter_tensors(batch) if tensor.dim() == 2 and not tensor.is_floating_point()]
     return {tensor.shape[1] for tensor in tokens if tensor.shape[1] > SHORT_LENGTH}

@@ -52,8 +52,11 @@ def prepare_metrics(
         raise ConfigError(f"monitor: {config.monitor.name} needs validation samples; set data.validation above 0")
     if config.metrics and not sizes[part] and not dataset.test_sets:
         raise ConfigError("metrics: the run has no validation or test samples; set data.validation above 0")
-    if config.task is not None and any(each.is_from_loss for each in metrics.all_entries):
-        _check_has_tokens(loader.first_batch())
+    _check_perplexity(config, metrics, loader)
+    is_plain_sequence = task.kind == "sequence" and config.task is None and config.loss is None
+    if is_plain_sequence and not metrics.all_entries and config.monitor and config.monitor.score == "loss":
+        metrics.monitor = "loss"  # a trial would tell nothing, and is costly for a language model
+        return metrics
     seen: list[int] = []
 
     def evaluate(max_batches: int | None) -> Score:
@@ -78,8 +81,11 @@ def prepare_metrics(
     return metrics
 
 
-def _check_has_tokens(batch: Batch) -> None:
+def _check_perplexity(config: Config, metrics: MetricSet, loader: BatchLoader) -> None:
     """Raise ConfigError if the loss of a custom task, whose exponential is the perplexity, is no cross-entropy."""
+    if config.task is None or not any(each.is_from_loss for each in metrics.all_entries):
+        return
+    batch = loader.first_batch()
     if all(tensor.is_floating_point() for tensor in iter_tensors(batch)):
         raise ConfigError(
             f"metrics: perplexity needs tokens or classes, but the batch {describe_tree(batch)} has no integers; leave "

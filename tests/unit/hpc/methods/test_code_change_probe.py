@@ -166,6 +166,20 @@ def test_a_model_that_needs_its_length_is_probed_at_that_length():
     assert not probes_differ(before, repeat_probe(before, OWN, built(RELATIVE), example))
 
 
+@pytest.mark.gpu
+@pytest.mark.parametrize(("extra", "place"), [("0", "cuda"), ("x.is_cuda * 1e-2", "cpu")])
+def test_a_long_sample_is_probed_on_the_gpu_if_that_gives_the_same(extra, place, monkeypatch):
+    code = RELATIVE.replace("shape[1])", "shape[1], device=tokens.device)").replace(".relu())", f".relu()) + {extra}")
+    model, example, seen = built(code).cpu(), torch.zeros(2, 256, device="cpu").long(), []
+    model.table.register_forward_pre_hook(lambda _, given: seen.append((given[0].shape[1], given[0].device.type)))
+    torch.cuda.init()
+    probe = probe_model(OWN, model, example)
+    assert [device for length, device in seen if length == 256] == [place]
+    assert probes_differ(probe, probe_model(OWN, built(code.replace("< 32", "< 200")).cpu(), example))
+    monkeypatch.setattr("structlearn.hpc.methods.code_change_probe.current_device", lambda: torch.device("cpu"))
+    assert torch.allclose(probe, repeat_probe(probe, OWN, model, example), atol=1e-5)
+
+
 def test_a_probe_keeps_the_entries_that_stored_probes_have():
     vectors = [torch.randn(size) for size in (1000, 3, 0, 77)]
     assert _evenly_spaced(vectors).equal(torch.cat(vectors).double()[::17])
@@ -241,6 +255,27 @@ def test_a_resume_compares_the_probe_of_a_language_model(is_released, change, ed
         load_finished_run(_path("run"))
     assert run(2, RELATIVE) == 0
     load_finished_run(_path("run"))
+
+
+WATCHED = """
+    passes = []
+
+    def forward(self, tokens):
+        if tokens.shape[1] == 256:
+            self.passes.append(len(tokens))
+        assert not self.training or not torch.is_grad_enabled(), f"first step after {self.passes[:-1]}"
+"""
+
+
+def test_the_probe_is_the_only_check_of_a_language_model_at_its_full_length(edit, tmp_path, monkeypatch, capsys):
+    for split in ("train", "val", "test"):
+        np.random.default_rng(len(split)).integers(7, size=1025, dtype=np.uint16).tofile(f"{split}.bin")
+    edit(CODE, RELATIVE.replace("\n    def forward(self, tokens):\n", WATCHED))
+    monkeypatch.setattr("structlearn.hpc.methods.size_counter.SizeCounter._count_flops", lambda *_: 1)
+    data = {"name": "tokens", "root": str(tmp_path), "length": 256, "batch_size": 2, "vocab_size": 7}
+    values = {"run_dir": "run", "steps": 1, "model": {"name": "net:build"}, "optimizer": {"name": "sgd"}, "data": data}
+    assert run_rank(validate_config(values), StopRequest(), progress="plain") != 0
+    assert "AssertionError: first step after [1]" in capsys.readouterr().err
 
 
 def _path(name):
