@@ -178,6 +178,8 @@ class PriorTraining:
     def data_seed(self, config: DataConfig, seed: int) -> int:
         """Return the seed for reading the data. A custom function may draw samples, or its own split, from it."""
         seeds = (source.data_seed(config) for source in self.sources)
+        if isinstance(config, CustomData) and config.test_seed is not None:
+            seed = config.test_seed
         return next((each for each in seeds if each is not None), seed)
 
     def has_begun_without(self, key: str) -> bool:

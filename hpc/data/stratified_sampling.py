@@ -24,10 +24,12 @@ class Split(NamedTuple):
     """Seed with which the source was read."""
     inherited: bool
     """Whether the run has another run's weights or teacher, and follows that run's split."""
+    test_seed: int | None = None
+    """Seed from which the test samples were drawn; None: `seed`."""
 
     def to_dict(self) -> dict[str, int | bool]:
-        """Return all fields but the indices."""
-        return {key: value for key, value in self._asdict().items() if key != "indices"}
+        """Return all fields but the indices, if they have a value."""
+        return {key: value for key, value in self._asdict().items() if key != "indices" and value is not None}
 
 
 def compact_range(count: int) -> Indices:
@@ -57,6 +59,29 @@ def hold_out(
     if index is None:
         return np.flatnonzero(~held), np.flatnonzero(held)
     return index[~held], index[held]
+
+
+def hold_out_groups(
+    strata: Indices, groups: Indices, count: int, spared: int, generator: np.random.Generator
+) -> npt.NDArray[np.bool_]:
+    """Return a mask of the samples of some whole groups, whose share of all groups is that of `count` of the samples.
+
+    The groups are stratified by the rarest class that each has, so that a rare class reaches every part if it can.
+
+    Args:
+        strata: (N,), the class of each sample.
+        groups: (N,), the group of each sample.
+        count: number of samples that would be held out without groups, 1 to N.
+        spared: number of groups that must remain, unless that leaves none to hold out.
+        generator: the random generator.
+    """
+    names, members = np.unique(groups, return_inverse=True)
+    _, classes, sizes = np.unique(strata, return_inverse=True, return_counts=True)
+    rarity = sizes.argsort(kind="stable").argsort()
+    rarest = np.full(len(names), len(sizes))
+    np.minimum.at(rarest, members, rarity[classes])
+    wanted = min(round(count * len(names) / len(groups)), len(names) - spared)
+    return _held_out_mask(rarest, max(1, wanted), generator)[members]
 
 
 def _held_out_mask(strata: Indices, count: int, generator: np.random.Generator) -> npt.NDArray[np.bool_]:

@@ -7,6 +7,7 @@ same samples in the same order, but files grow, are shuffled and are renamed.
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import Final, NamedTuple
 
@@ -21,7 +22,8 @@ from structlearn.hpc.data.prior_training import PretrainedData, PriorTraining
 from structlearn.hpc.data.sample_hashing import CHANCE_SHARE, Keys
 from structlearn.hpc.data.sample_history import Roles, SampleHistory, SampleRole, sample_keys
 from structlearn.hpc.data.split_facts import COPIES_KEY
-from structlearn.hpc.data.stratified_sampling import Indices, Split, compact_range, hold_out
+from structlearn.hpc.data.stratified_sampling import Indices, Split, compact_range, hold_out, hold_out_groups
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.torch_utils.seeding import make_generator
 
@@ -61,8 +63,12 @@ def split_dataset(source: RawDataset, config: DataConfig, seed: int, prior: Prio
         indices, split_seed, notes = _follow_sources(splitter, prior.sources, indices, seed)
     elif source.originals is not None and (source.valid is None or source.test is None):
         copies = len(source.originals) - len(np.unique(source.originals))
-        notes.append(f"data: {copies:,} samples are copies of others; the split keeps each with its original")
-    split = Split(indices, splitter.samples, split_seed, prior.data_seed(config, seed), bool(prior.sources))
+        rule = "keeps each with its original" if splitter.groups is None else "leaves out those of held-out groups"
+        notes.append(f"data: {copies:,} samples are copies of others; the split {rule}")
+    if splitter.groups is not None:
+        notes.append(splitter.describe_groups(indices))
+    data_seed = prior.data_seed(config, seed)
+    split = Split(indices, splitter.samples, split_seed, data_seed, bool(prior.sources), splitter.test_seed)
     return Partition(tuple(map(splitter.select, indices)), split, tuple(notes))
 
 
@@ -121,6 +127,7 @@ class _Splitter:
 
     def __init__(self, source: RawDataset, config: DataConfig) -> None:
         self.config, self.labels = config, list(source.labels)
+        self.test_seed: int | None = getattr(config, "test_seed", None)
         published = (source.train, source.valid, source.test)
         sizes = [None if part is None else len(part) for part in published]
         _, self.valid_size, self.test_size = split_sizes(config, len(source.train), *sizes[1:])
@@ -133,6 +140,14 @@ class _Splitter:
         self.test = None if source.test is None else np.arange(ends[1], ends[2])
         self._strata = _strata_of(source.train, source.task)
         self._overlap, self._keys, self._originals = source.overlap, source.keys, source.originals
+        self._draws_valid = self.valid is None and self.valid_size > 0
+        drawn_parts = self._draws_valid + (self.test is None and self.test_size > 0)
+        self.groups = source.groups if drawn_parts else None
+        if self.groups is not None and (count := len(np.unique(self.groups))) <= drawn_parts:
+            raise ConfigError(
+                f"data: the samples are in {format_count(count, 'group')}, but training and each held-out split need "
+                f"one of their own; give at least {drawn_parts + 1} groups, or your own validation and test splits"
+            )
 
     @cached_property
     def keys(self) -> Keys:
@@ -155,9 +170,12 @@ class _Splitter:
         """Hold out the test samples, then the validation samples, and draw ``train_size`` from the rest."""
         train, valid, test = self.pool, self.valid, self.test
         if test is None:
-            train, test = self._hold_out(train, self.test_size, seed, 0)
+            test_seed = self._seed_of(SampleRole.TEST, seed)
+            train, test = self._hold_out(train, self.test_size, test_seed, 0, later_parts=self._draws_valid)
+            train = self._without_copies(train, test)
         if valid is None:
             train, valid = self._hold_out(train, self.valid_size, seed, 1)
+            train = self._without_copies(train, valid)
         return self._training_subset(train, seed), valid, test
 
     def by_roles(self, roles: Roles, seed: int) -> tuple[Indices, Indices, Indices]:
@@ -170,33 +188,80 @@ class _Splitter:
             SampleRole.VALID: self.valid_size * (self.valid is None),
         }
         roles, held = roles[self.pool], dict[SampleRole, Indices]()
+        is_inexact = self._originals is not None or self.groups is not None  # both change the sizes of parts
         for role, count in wanted.items():
             before = np.flatnonzero(roles == role)
-            keeps_all = count > 0 and self._originals is not None  # copies make the sizes of parts inexact
-            held[role] = before if keeps_all else self._hold_out(before, min(count, len(before)), seed, 2)[1]
+            keeps_all = count > 0 and is_inexact
+            count_before = min(count, len(before))
+            held[role] = before if keeps_all else self._hold_out(before, count_before, self._seed_of(role, seed), 2)[1]
         unseen = np.flatnonzero((roles == SampleRole.UNUSED) | (roles == SampleRole.TEST))
         unseen = np.setdiff1d(unseen, held[SampleRole.TEST])
         if self._originals is not None:
             taken = np.concatenate([np.flatnonzero(roles == SampleRole.TRAIN), *held.values()])
             unseen = unseen[np.isin(self._originals[unseen], self._originals[taken], invert=True)]
         lacking = {role: max(0, count - len(held[role])) for role, count in wanted.items()}
+        if self.groups is not None:  # few samples do not mean too few groups
+            lacking = {role: 0 if len(held[role]) else count for role, count in wanted.items()}
         spare = math.ceil(len(unseen) * max(0.5, sum(wanted.values()) / len(self.pool)))  # the others are trained on
         for role, count in lacking.items():
             share = count * spare // max(sum(lacking.values()), spare, 1)
-            unseen, more = self._hold_out(unseen, share, seed, 3)
+            unseen, more = self._hold_out(unseen, share, self._seed_of(role, seed), 3)
             held[role] = np.union1d(held[role], more)
         train = np.setdiff1d(self.pool, np.concatenate(list(held.values())))
         for role, count in wanted.items():
             if count and not len(held[role]):
-                train, held[role] = self._hold_out(train, count, seed, 4)
+                train, held[role] = self._hold_out(train, count, self._seed_of(role, seed), 4)
+        train = self._without_copies(train, np.concatenate(list(held.values())))
         valid = held[SampleRole.VALID] if self.valid is None else self.valid
         return self._training_subset(train, seed), valid, held[SampleRole.TEST] if self.test is None else self.test
 
-    def _hold_out(self, index: Indices, count: int, seed: int, stream: int) -> tuple[Indices, Indices]:
-        """Return the kept and the held-out samples. Copies stay together, so with them `count` is approximate."""
-        if not count:
+    def _seed_of(self, role: SampleRole, seed: int) -> int:
+        return self.test_seed if role == SampleRole.TEST and self.test_seed is not None else seed
+
+    def spread_over_groups(self, roles: Roles) -> Roles:
+        """Give each sample the first of the roles training, validation and test that any sample of its group had."""
+        if self.groups is None:
+            return roles
+        own, spread = roles[: len(self.groups)], roles.copy()
+        for role in (SampleRole.TEST, SampleRole.VALID, SampleRole.TRAIN):
+            spread[: len(own)][np.isin(self.groups, self.groups[own == role])] = role
+        return spread
+
+    def describe_groups(self, parts: _Parts) -> str:
+        """Return a note with the number of groups in each drawn part. Raises ConfigError if training has none."""
+        assert self.groups is not None
+        if not len(parts[0]):
+            raise ConfigError(
+                "data: the held-out groups and the copies of their samples leave nothing to train on; give samples "
+                "that are equal the same group, or hold out less with data.validation and data.test"
+            )
+        counts = [
+            f"{len(np.unique(self.groups[index])):,} for {name}"
+            for name, index in zip(("training", "validation", "the test"), parts, strict=True)
+            if len(index) and index[0] < len(self.groups)
+        ]
+        return f"data: the split keeps each group together: {', '.join(counts)}"
+
+    def _without_copies(self, index: Indices, held: Indices) -> Indices:
+        """Leave out the copies of held-out groups' samples. Joining such groups could make one of all."""
+        if self.groups is None or self._originals is None:
+            return index
+        return index[np.isin(self._originals[index], self._originals[held], invert=True)]
+
+    def _hold_out(
+        self, index: Indices, count: int, seed: int, stream: int, later_parts: int = 0
+    ) -> tuple[Indices, Indices]:
+        """Return the kept and the held-out samples. Groups and copies stay together, and make `count` approximate.
+
+        A group is kept for training, unless all samples are asked for, and one for each of the `later_parts`.
+        """
+        if not count or not len(index):
             return index, index[:0]
         generator = make_generator(seed, "split", stream)
+        if self.groups is not None:
+            spared = later_parts + (count < len(index))
+            is_held = hold_out_groups(self._strata[index], self.groups[index], count, spared, generator)
+            return index[~is_held], index[is_held]
         if self._originals is None:
             return hold_out(self._strata[index], count, generator, index)
         originals = np.unique(self._originals[index])
@@ -227,7 +292,8 @@ def _follow_sources(
     followed = next((source for source in sources if roles[source].any()), sources[0])
     (train, valid, test), seed, notes = _inherit_split(splitter, followed, roles.pop(followed), seed)
     for source, its_roles in roles.items():
-        (valid, test), more = _without_trained((valid, test), its_roles, source, splitter.config, followed)
+        of_groups = splitter.spread_over_groups(its_roles)
+        (valid, test), more = _without_trained((valid, test), of_groups, source, splitter.config, followed)
         notes += more
     if not all(map(np.array_equal, drawn, (train, valid, test), strict=True)):
         notes.insert(
@@ -245,13 +311,14 @@ def _inherit_split(
     earlier, history = inherited.metadata["split"], inherited.history
     # As many samples as before are probably the same ones, even if their values are not: rescaled, or rounded.
     if roles.any() or earlier.get("samples") == splitter.samples:
-        seed = earlier.get("seed", seed)
+        seed, splitter.test_seed = earlier.get("seed", seed), earlier.get("test_seed")
     if history is None:
         return splitter.by_seed(seed), seed, [unknown_history_warning(inherited)]
     keys = splitter.keys
     related = bool(roles.any()) or splitter.labels == inherited.metadata["labels"]
     edited = _edited_samples(history, keys, roles, splitter.pool) if related else splitter.pool[:0]
     roles[edited] = history.roles[edited]
+    roles = splitter.spread_over_groups(roles)
     train, *held = splitter.by_roles(roles, seed) if roles[splitter.pool].any() else splitter.by_seed(seed)
     (valid, test), warnings = _without_trained(held, roles, inherited, splitter.config, inherited)
     unknown = int((roles[np.concatenate([valid, test])] == SampleRole.UNUSED).sum())
@@ -283,8 +350,26 @@ def _edited_samples(history: SampleHistory, keys: Keys, roles: Roles, pool: Indi
     return np.intersect1d(pool, np.flatnonzero((roles == SampleRole.UNUSED) & history.missing_from(keys)))
 
 
+def without_trained_samples(dataset: RawDataset, config: DataConfig, prior: PriorTraining) -> RawDataset:
+    """Leave out of the named test sets what the weights or a teacher have trained on. Raises ConfigError for all."""
+    sets, notes = dict(dataset.test_sets), list[str]()
+    for source in prior.sources:
+        for name, part in sets.items():
+            if source.history is not None:
+                roles = source.history.roles_of(sample_keys(part))
+                (kept,), more = _without_trained([np.arange(len(part))], roles, source, config, source, [name])
+                sets[name] = part if len(kept) == len(part) else part.select(torch.from_numpy(kept))
+                notes += more
+    return replace(dataset, test_sets=sets, notes=(*dataset.notes, *notes))
+
+
 def _without_trained(
-    parts: Sequence[Indices], roles: Roles, source: PretrainedData, config: DataConfig, followed: PretrainedData
+    parts: Sequence[Indices],
+    roles: Roles,
+    source: PretrainedData,
+    config: DataConfig,
+    followed: PretrainedData,
+    names: Sequence[str] = ("validation", "test"),
 ) -> tuple[list[Indices], list[str]]:
     """Return the validation and test samples without those that a source has trained on; and notes.
 
@@ -295,7 +380,7 @@ def _without_trained(
     identifies = source.history is not None and (source.history.identifies_samples or COPIES_KEY in source.metadata)
     removable = identifies and not config.carries_state
     cleaned, notes = [], []
-    for name, index in zip(("validation", "test"), parts, strict=True):
+    for name, index in zip(names, parts, strict=True):
         trained = roles[index] == SampleRole.TRAIN
         cleaned.append(index[~trained] if removable and not trained.all() else index)
         if not trained.any():
@@ -306,7 +391,7 @@ def _without_trained(
         )
         is_most = identifies and trained.mean() > 0.5
         if identifies and (trained.all() or (not removable and trained.mean() > CHANCE_SHARE)):
-            advice = f"give other {name} samples, or set data.{name}: 0"
+            advice = f"give other {name} samples" + f", or set data.{name}: 0" * hasattr(config, name)
             notes.append(refuse_overlap(config, fault, advice))
         elif is_most and source is not followed and config.overlap == "refuse":
             raise ConfigError(
@@ -324,7 +409,8 @@ def describe_split(dataset: DataSet) -> str:
     """Return the sizes of the splits, with advice if the validation is too small to rely on."""
     valid, test = len(dataset.valid), len(dataset.test)
     train = "a stream" if dataset.train.is_stream else f"{len(dataset.train):,}"
-    text = f"samples: {train} for training, {valid:,} for validation, {test:,} for the test"
+    tests = [f"{len(part):,} for {name}" for name, part in dataset.test_sets.items()] or [f"{test:,} for the test"]
+    text = f"samples: {train} for training, {valid:,} for validation, {', '.join(tests)}"
     if 0 < valid < FEW_VALIDATION_SAMPLES and dataset.task in {"classification", "regression"}:
         text += (
             "\nwith so few validation samples, scores and the best epoch are noisy; "

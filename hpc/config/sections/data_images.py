@@ -11,6 +11,7 @@ from structlearn.hpc.config.sections.data_common import (
     DataFacts,
     DataSection,
     Normalize,
+    SeedOfTest,
     TextEncoding,
     image_facts,
 )
@@ -197,6 +198,8 @@ class CustomImages(ImageFolders):
     name: Literal["images"] = "images"
     root_folders: Natural = 0
     """How many folders above the last name in `root` tell your data apart, as for `tabular`."""
+    test_seed: SeedOfTest = None
+    """The seed that draws a missing test split, as for `tabular`; null: the run's."""
     columns: ImageColumns = NO_COLUMNS
     """The columns of a table of paths and labels."""
     similar_classes: Literal["refuse", "allow"] = "refuse"

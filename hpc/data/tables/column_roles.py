@@ -53,6 +53,7 @@ class ColumnRoles(NamedTuple):
     inputs: list[int]
     targets: list[int]
     categories: set[int]
+    group: int | None = None
 
 
 def roles_from_config(
@@ -104,6 +105,11 @@ def roles_from_schema(
         )
     texts = {i for i, column in zip(ins, known.columns, strict=True) if column.kind == "category"}
     return ColumnRoles(ins, [i for i in outs if i is not None], texts)
+
+
+def find_group_column(path: str, names: Sequence[str], group: str | None) -> int | None:
+    """Return the position of the column that groups the rows, if one is named. Raises ConfigError if it is missing."""
+    return None if group is None else _require_columns("data.columns.group", path, names, [group])[0]
 
 
 def format_names(names: Sequence[str]) -> str:

@@ -32,7 +32,7 @@ from structlearn.hpc.data.tables.column_encoding import Column, canonical_label
 from structlearn.hpc.data.tables.column_roles import ColumnRoles, TableSchema
 from structlearn.hpc.data.tables.frame_converter import UNLABELLED, FrameConverter, TableOptions
 from structlearn.hpc.data.tables.header_detection import NUMBERED, SKIPPED
-from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 DEFAULT_OPTIONS: Final = TableOptions()
 _SelectCells = Callable[[tuple[str, ...]], csv_parquet_reader.CellSelection]
@@ -49,6 +49,7 @@ class Table:
         targets: float64 (N, D) and finite as float32 if numeric targets were requested; otherwise the classes.
         notes: what was guessed or skipped, for the user.
         has_row_numbers: whether a named column was left out because it numbers the rows.
+        groups: the number of each row's group, if the options name such a column.
     """
 
     path: Path
@@ -57,6 +58,7 @@ class Table:
     targets: npt.NDArray[np.float64] | TextColumn
     notes: tuple[str, ...] = ()
     has_row_numbers: bool = False
+    groups: npt.NDArray[np.int64] | None = None
 
     @property
     def columns(self) -> tuple[Column, ...]:
@@ -99,12 +101,19 @@ def read_table(
         RunError: the file is unreadable, or a value does not have its column's type.
     """
     if path.suffix.lower() == ".npz":
+        if options.group is not None:
+            raise ConfigError(
+                f"data.columns.group: {path} has arrays, and no column {options.group!r}; give a table, or return a "
+                f"Dataset with the attribute `groups` from a data function"
+            )
         return _read_npz_table(path, targets, known, numeric=numeric, plain=options.plain)
 
     def select_cells(column_names: tuple[str, ...]) -> csv_parquet_reader.CellSelection:
         roles = _column_roles(str(path), column_names, targets, known, options)
-        texts = {*roles.categories, *(() if numeric else roles.targets)}
-        return csv_parquet_reader.CellSelection([*roles.inputs, *roles.targets], texts, options.missing_in_targets)
+        group = [] if roles.group is None or roles.group in roles.targets else [roles.group]
+        texts = {*roles.categories, *(() if numeric else roles.targets), *group}
+        needed = [*roles.inputs, *roles.targets, *group]
+        return csv_parquet_reader.CellSelection(needed, texts, options.missing_in_targets)
 
     frame = _read_frame(path, select_cells, known, options, targets or ())
     with _adding_hint(frame.hint):
@@ -231,7 +240,8 @@ def table_from_frame(
         )
     wanted = targets or known.targets if known else ()
     layout = TableSchema(columns, frame.names, wanted or [frame.names[i] for i in outs], frame.decimal, frame.units)
-    return Table(Path(path), layout, inputs, target_values, tuple(converter.notes), converter.has_row_numbers)
+    groups = converter.convert_groups()
+    return Table(Path(path), layout, inputs, target_values, tuple(converter.notes), converter.has_row_numbers, groups)
 
 
 def _column_roles(
@@ -241,10 +251,13 @@ def _column_roles(
     known: TableSchema | None,
     options: TableOptions,
 ) -> ColumnRoles:
+    group = column_roles.find_group_column(path, column_names, options.group)
     if known is None:
-        return column_roles.roles_from_config(path, column_names, targets, options.ignore, options.categorical)
-    check_same_decoding(path, column_names, known.names, options.encoding)
-    return column_roles.roles_from_schema(path, column_names, targets, known)
+        roles = column_roles.roles_from_config(path, column_names, targets, options.ignore, options.categorical)
+    else:
+        check_same_decoding(path, column_names, known.names, options.encoding)
+        roles = column_roles.roles_from_schema(path, column_names, targets, known)
+    return roles._replace(group=group)
 
 
 def _read_npz_table(

@@ -71,7 +71,8 @@ def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, n
     split = about["split"]
     if "checksum" not in split:
         return None
-    settings = {key: value for key, value in split["settings"].items() if hasattr(new, key)}
+    stored = {**split["settings"], "test_seed": split.get("test_seed")}
+    settings = {key: value for key, value in stored.items() if hasattr(new, key)}
     candidates = [] if old is None else [old.data]
     if new.name == about["name"]:
         candidates.append(replace(new, **settings))
