@@ -180,11 +180,14 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived | Required, ...]]] = {
         Required("pruning.strength"),
         Required("metrics.positive"),
         Derived("model_of_pretrained_weights"),
+        Derived("layer_norm_for_partition"),
     ),
 }
 """What each set changed from the one before."""
 
 VERSION_KEY: Final = "defaults_version"
+FIRST_SET_WITH_SHARED_TEST: Final = 16
+"""From this set on, a sweep that chooses by results has a default of ``sweep.test_seed``."""
 
 
 def latest_defaults_version() -> int:

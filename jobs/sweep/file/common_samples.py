@@ -11,15 +11,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.config.default_sets import latest_defaults_version
 from structlearn.hpc.config.dotted_keys import flatten_keys
-from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.sections.evaluation import SAMPLES_KEY
 from structlearn.hpc.config.user_input import normalize_input
-from structlearn.hpc.run_folder import CONFIG_FILE, VARIANT_FILE
+from structlearn.hpc.run_folder import VARIANT_FILE
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.path_checks import is_existing_folder
-from structlearn.jobs.sweep.file.defaults import load_default_samples, load_defaults_version
+from structlearn.jobs.sweep.file.defaults import find_begun_version, load_default_keys
 from structlearn.jobs.sweep.file.run_kind import variant_name
 from structlearn.jobs.sweep.file.training_runs import SweepRun
 
@@ -45,13 +43,13 @@ def choose_common_samples(
 
 
 def _choose_numbers(folder: Path, build_runs: RunBuilder) -> dict[str, int]:
-    version = _begun_version(folder)
+    version = find_begun_version(folder)
     finals, trials = build_runs({}, version)
     if any(run.config.data.facts.inputs != "tokens" for run in finals):
         return {}
     numbers = {SAMPLES_KEY: _smallest_default(finals), _PROXY_KEY: _smallest_default(trials)}
     chosen = {key: number for key, number in numbers.items() if number}
-    earlier = {key: number for key, number in load_default_samples(folder).items() if key in chosen}
+    earlier = {key: number for key, number in load_default_keys(folder).items() if key in chosen}
     if earlier and earlier != chosen:
         earlier_finals, earlier_trials = build_runs(earlier, version)
         if _has_begun(folder, earlier_trials):
@@ -86,12 +84,3 @@ def _has_other_variants(folder: Path, runs: Iterable[SweepRun]) -> bool:
 
 def _gives_samples(values: Mapping[str, Any]) -> bool:
     return SAMPLES_KEY in flatten_keys(normalize_input(values))
-
-
-def _begun_version(folder: Path) -> int:
-    """Return a sweep's set of defaults. If its number is not stored, one of its runs has it."""
-    if version := load_defaults_version(folder):
-        return version
-    some_run = next(folder.glob(f"{'[0-9a-f]' * 12}/{CONFIG_FILE}"), None)
-    begun = some_run and load_frozen_config(some_run.parent)
-    return begun.defaults_version if begun else latest_defaults_version()

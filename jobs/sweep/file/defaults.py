@@ -11,15 +11,14 @@ from pathlib import Path
 from typing import Any
 
 from structlearn.hpc.config.default_optimizer import describe_optimizer, explain_default_optimizer
-from structlearn.hpc.config.default_sets import VERSION_KEY, check_defaults_version
+from structlearn.hpc.config.default_sets import VERSION_KEY, check_defaults_version, latest_defaults_version
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import resolve_for_resume
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.evaluation import SAMPLES_KEY
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.run_folder import DEFAULTS_FILE, has_results
+from structlearn.hpc.run_folder import CONFIG_FILE, DEFAULTS_FILE, has_results
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
@@ -40,22 +39,31 @@ def load_defaults_version(folder: Path) -> int | None:
         raise ConfigError(f"{folder / DEFAULTS_FILE}: {VERSION_KEY}: got {version}; {error}") from None
 
 
-def load_default_samples(folder: Path) -> dict[str, int]:
-    """Return the ``evaluation.samples`` that a sweep has last been given by default, by their dotted keys."""
+def find_begun_version(folder: Path) -> int:
+    """Return a sweep's set of defaults. If its number is not stored, one of its runs has it."""
+    if version := load_defaults_version(folder):
+        return version
+    some_run = next(folder.glob(f"{'[0-9a-f]' * 12}/{CONFIG_FILE}"), None)
+    begun = some_run and load_frozen_config(some_run.parent)
+    return begun.defaults_version if begun else latest_defaults_version()
+
+
+def load_default_keys(folder: Path) -> dict[str, int]:
+    """Return the dotted keys that a sweep's file has last been given by default, such as ``evaluation.samples``."""
     try:
         stored = json.loads((folder / DEFAULTS_FILE).read_text(encoding="utf-8"))
-        return {key: int(number) for key, number in stored.items() if key.endswith(SAMPLES_KEY)}
+        return {key: int(number) for key, number in stored.items() if key != VERSION_KEY}
     except OSError, ValueError, AttributeError, TypeError:
         return {}
 
 
-def save_defaults_version(folder: Path, version: int | None, samples: Mapping[str, int] | None = None) -> None:
+def save_defaults_version(folder: Path, version: int | None, keys: Mapping[str, int] | None = None) -> None:
     """Store the number of a sweep's set, unless it is None or the folder has one. The caller holds the sweep's lock.
 
-    `samples` is stored with it: the ``evaluation.samples`` that the sweep's runs have been given by default, if any.
+    `keys` are stored with it: those that the sweep's file has been given by default, if any.
     """
-    stored, earlier = load_defaults_version(folder), load_default_samples(folder)
-    numbers = {**earlier, **(samples or {})}
+    stored, earlier = load_defaults_version(folder), load_default_keys(folder)
+    numbers = {**earlier, **(keys or {})}
     if version is not None and (stored is None or numbers != earlier):
         content = {VERSION_KEY: stored or version} | numbers
         write_atomically(folder / DEFAULTS_FILE, json.dumps(content) + "\n")

@@ -36,6 +36,7 @@ from structlearn.jobs.sweep.file.random_search import flatten_space, iter_leaves
 from structlearn.jobs.sweep.file.resources import Resources, apply_site_preset
 from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, Run, RunKind, variant_name
 from structlearn.jobs.sweep.file.script_runs import ScriptKind, has_command
+from structlearn.jobs.sweep.file.shared_test import choose_test_seed, with_test_seed
 from structlearn.jobs.sweep.file.sweep_section import Sweep, Tuning, check_size, check_sweep
 from structlearn.jobs.sweep.file.training_runs import SweepRun, TrainingKind
 from structlearn.jobs.sweep.file.variant_links import link_variants
@@ -79,7 +80,7 @@ class SweepSource(NamedTuple):
         file: these sections, validated.
         draws: the settings from `sweep.random`.
         searches: the variants' own searches, by their names.
-        default_samples: the ``evaluation.samples`` that have been added to the file as defaults, by their dotted keys.
+        default_keys: the dotted keys that have been added to the file as defaults.
     """
 
     kind: RunKind[Any]
@@ -89,7 +90,7 @@ class SweepSource(NamedTuple):
     file: SweepFile
     draws: Sequence[dict[str, Any]]
     searches: Mapping[str, VariantSearch]
-    default_samples: Mapping[str, int] = {}
+    default_keys: Mapping[str, int] = {}
 
     def with_kept_draws(self, draws: Mapping[str, Sequence[dict[str, Any]]]) -> Self:
         """Return a copy in which variants, by name, also try these earlier draws."""
@@ -151,7 +152,9 @@ def load_sweep_source(path: Path, overrides: Sequence[str] = (), *, defer_inputs
     """Load and check a sweep file with its overrides, but not yet its runs. Raises ConfigError."""
     kind: RunKind[Any] = ScriptKind() if has_command(path, overrides) else TrainingKind(defer_inputs=defer_inputs)
     source = parse_sweep(kind, *kind.load_values(path, overrides))
-    return _with_common_samples(_with_distinct_roots(source)) if isinstance(kind, TrainingKind) else source
+    if not isinstance(kind, TrainingKind):
+        return source
+    return _with_common_samples(_with_shared_test(_with_distinct_roots(source)))
 
 
 def _with_distinct_roots(source: SweepSource) -> SweepSource:
@@ -172,24 +175,33 @@ def _with_distinct_roots(source: SweepSource) -> SweepSource:
     return parse_sweep(source.kind, source.folder, typed)
 
 
+def _with_defaults(source: SweepSource, kind: RunKind[Any], keys: Mapping[str, int]) -> SweepSource:
+    """Return a file to which these dotted keys are added."""
+    typed = source.values | source.sections
+    for key, number in keys.items():
+        set_dotted_key(typed, key, number)
+    return parse_sweep(kind, source.folder, typed)._replace(default_keys={**source.default_keys, **keys})
+
+
+def _with_shared_test(source: SweepSource) -> SweepSource:
+    """Give all runs of a sweep that chooses by results one test split."""
+    typed = source.values | source.sections
+    keys = choose_test_seed(typed, source.file.sweep, source.searches, source.folder, source.combinations)
+    return _with_defaults(source, source.kind, keys) if keys else source
+
+
 def _with_common_samples(source: SweepSource) -> SweepSource:
     """Give all runs of a sweep on text one default of ``evaluation.samples``."""
 
-    def with_keys(kind: RunKind[Any], keys: Mapping[str, int]) -> SweepSource:
-        typed = source.values | source.sections
-        for key, number in keys.items():
-            set_dotted_key(typed, key, number)
-        return parse_sweep(kind, source.folder, typed)._replace(default_samples=keys)
-
     def build_runs(keys: Mapping[str, int], version: int) -> tuple[list[SweepRun], list[SweepRun]]:
-        unchecked = with_keys(TrainingKind(defer_inputs=True), keys)
+        unchecked = _with_defaults(source, TrainingKind(defer_inputs=True), keys)
         listed = unchecked.combinations()
         finals = [build_run(unchecked, combination._replace(proxy={}), version) for combination in listed]
         trials = [build_run(unchecked, combination, version) for combination in listed if combination.proxy]
         return cast("list[SweepRun]", finals), cast("list[SweepRun]", trials)
 
     keys = choose_common_samples(source.values, source.sections, source.folder, build_runs)
-    return with_keys(source.kind, keys) if keys else source
+    return _with_defaults(source, source.kind, keys) if keys else source
 
 
 def parse_sweep(
@@ -387,6 +399,7 @@ def _build_run(source: SweepSource, combination: Combination, defaults_version: 
     chosen = combination.values_with_proxy()
     resources = _run_resources(source.sections, source.file, chosen)
     own = {key: value for key, value in chosen.items() if not key.startswith("resources.")}
+    own = with_test_seed(source.values, own, source.file.sweep.test_seed)
     run = source.kind.build_run(source.values, own, combination.label, resources, defaults_version)
     if combination.is_template:  # it must not be taken for a run that trains
         run = run.in_folder(hash_identity({"template": run.id}), run.training)

@@ -161,6 +161,12 @@ class Sweep:
     each other, and take longer. null: a tenth of `runs`."""
     seeds: Count | list[Natural] | None = None
     """Seeds for every combination: a number N for the seeds 0 to N - 1, or a list of seeds; null: the file's `seed`."""
+    test_seed: Natural | None = None
+    """The `data.test_seed` of all runs whose data have that key and do not give it, so that they share one test split;
+    null: each seed draws its own. The default is 0 with `tune`, and with `halving` or `sampler: tpe` over several
+    seeds, where a choice would otherwise rest on the test samples of other seeds. A folder keeps that default when the
+    file is edited. If an edit brings it, the finished runs on such data train again; give null to keep them if your
+    data have a fixed test split. A sweep that began with 0.7.0 or before has no such default."""
     exclude: list[dict[Text, Any]] = Field(default_factory=list)
     """Rules that exclude combinations: a combination is skipped if it matches all values of one rule. The key
     `variant` names a variant. A key may also lie inside a section that varies, as `data.name` does, or be one that
@@ -257,6 +263,8 @@ def _proxy_problems(sweep: Sweep, searches: Mapping[str, VariantSearch], *, is_s
 def check_sweep(sweep: Sweep, searches: Mapping[str, VariantSearch], values: Mapping[str, Any]) -> None:
     """Raise ConfigError for mistakes in the section `sweep`."""
     problems = [*_random_search_problems(sweep, searches), *_tuning_problems(sweep, searches, values)]
+    if sweep.test_seed is not None and "command" in values:
+        problems.append("sweep.test_seed: a script splits its data itself; leave it out, and fix the split there")
     lengths = {key: len(column) for key, column in sweep.zip.items()}
     if len(set(lengths.values())) > 1:
         listing = ", ".join(f"{key} has {length}" for key, length in lengths.items())

@@ -169,6 +169,15 @@ class SweepRun:
         freeze_config(self._config_to_freeze())
 
 
+def merge_values(values: Mapping[str, Any], chosen: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of a file's values with the dotted keys that a run sets. None keeps the file's value."""
+    merged = deepcopy(dict(values))
+    for key, value in items_last(chosen).items():
+        if value is not None:
+            set_dotted_key(merged, key, None if value is EXPLICIT_NULL else value)
+    return merged
+
+
 def _check_memory(config: Config, resources: Resources) -> None:
     if resources.mem_mb and getattr(config.data, "workers", None) and not has_finished(Path(config.run_dir)):
         check_workers_fit(config.data, max(1, resources.ranks // resources.nodes), resources.mem_mb * 2**20)
@@ -302,10 +311,7 @@ class TrainingKind:
         defaults: int,
     ) -> SweepRun:
         """Resolve a run's configuration, and check it as far as this machine can. Its other seeds reuse that work."""
-        run_values = deepcopy(dict(values))
-        for key, value in items_last(chosen).items():
-            if value is not None:
-                set_dotted_key(run_values, key, None if value is EXPLICIT_NULL else value)
+        run_values = merge_values(values, chosen)
         setting, seed = self._find_setting(run_values, defaults)
         identity = setting.identity | {"seed": seed}
         identifier = hash_run(identity, resources.ranks)

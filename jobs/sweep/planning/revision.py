@@ -235,7 +235,7 @@ class Revision:
         backlog.discard(state.id for state in self.states if state.id not in self._waiting)
         backlog.discard(run.id for run in listed.values() if run.obsolete)
         backlog.save()
-        save_defaults_version(folder.path, self.expanded.defaults_version, self._file.source.default_samples)
+        save_defaults_version(folder.path, self.expanded.defaults_version, self._file.source.default_keys)
         for search in self._searches:
             search.save()
         folder.note_searches()

@@ -8,7 +8,7 @@
 | `sweep/runs.json` | under `runs`, an entry for each run, by id; under `searches`, the files that its search has |
 | `sweep/files/` | each submitted file as `HASH.json`: its `values`, and the `directory` of its relative paths |
 | `sweep/submissions.jsonl` | a line for each submission |
-| `sweep/defaults.json` | the `defaults_version` that the sweep began with, and its default of `evaluation.samples` |
+| `sweep/defaults.json` | its first `defaults_version`, and defaults of `evaluation.samples` and `sweep.test_seed` |
 | `sweep/code/` | copies of your code: `index.json` names each run's snapshot, and `SNAPSHOT.json` lists its `copies` |
 | `sweep/code/outputs.jsonl` | the files of your project that runs have written |
 | `sweep/outdated/TIME/ID/` | the folder of a run that has started over, for `submit --outdated` or for a model |

@@ -344,6 +344,8 @@ class StudyFile:
         points = [self.spell({"point": point}) for point in self.points]
         grid = {key: [point[key] for point in points] for key in points[0]}
         section = {"seeds": self.seeds, "grid": grid, "variants": variants}
+        if self.is_configured:  # or the first `tune` would change the split, and rightly repeat the finished runs
+            section["test_seed"] = 0
         if not self.share_beginnings:
             section["share_beginnings"] = False
         if any(variant.is_tuned for variant in self.variants):

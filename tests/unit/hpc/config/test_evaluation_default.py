@@ -61,7 +61,7 @@ def expand(tmp_path, monkeypatch):
         (tmp_path / "sweep.yaml").write_text(json.dumps(RUN | keys | {"run_dir": "runs", "sweep": {"grid": grid}}))
         expanded = expand_sweep(source := load_sweep_source(tmp_path / "sweep.yaml"))
         (expanded.folder / "sweep").mkdir(parents=True, exist_ok=True)
-        save_defaults_version(expanded.folder, expanded.defaults_version, source.default_samples)
+        save_defaults_version(expanded.folder, expanded.defaults_version, source.default_keys)
         for run in expanded.runs:
             freeze_config(run.config)
         return {run.config.evaluation.samples for run in expanded.runs}
@@ -90,7 +90,7 @@ def submit_for_samples(tmp_path, keys, **sweep):
     (tmp_path / "sweep.yaml").write_text(json.dumps(RUN | keys | {"run_dir": "runs", "sweep": sweep}))
     expanded = expand_sweep(source := load_sweep_source(tmp_path / "sweep.yaml"))
     (expanded.folder / "sweep").mkdir(parents=True, exist_ok=True)
-    save_defaults_version(expanded.folder, expanded.defaults_version, source.default_samples)
+    save_defaults_version(expanded.folder, expanded.defaults_version, source.default_keys)
     for run in expanded.runs:
         freeze_config(run.config)
         if run.variant:
