@@ -5,7 +5,8 @@ runs rely on their hashes and seeds, which differ from those of other trees.
 """
 
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Self
@@ -21,11 +22,13 @@ from structlearn.hpc.data.custom.masks import MaskCounts
 from structlearn.hpc.data.custom.target_encoding import TargetScan
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.lazy_samples import BatchFormat, InputConverter
-from structlearn.hpc.data.reading.rng import seeded_global_rngs
+from structlearn.hpc.data.reading.rng import python_rng_position, seeded_global_rngs
+from structlearn.hpc.data.reading.thread_rng import ThreadLocalRng
 from structlearn.hpc.data.sample_hashing import Keys, hash_rows, splitmix64
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.collate import CollateError, stack_entries
+from structlearn.hpc.data.trees.tree_hash import count_bytes
 from structlearn.hpc.data.trees.tree_samples import FINGERPRINT_SAMPLES, MAX_HASHED_SAMPLES, TreeSamples
 from structlearn.hpc.data.workers.pool import WorkerJob, WorkerPool
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -34,7 +37,10 @@ from structlearn.tasks.batch_tree import Batch, describe_tree
 
 MAX_HASHED_VALUES: Final = 1 << 26
 """Limit on a dataset that is read once to hash its inputs."""
-_SAMPLES_PER_TASK: Final = 64
+_SAMPLES_PER_TASK: Final = 256
+_NUMERIC: Final = (int, float, np.ndarray, np.generic, Tensor)
+_SMALL_SAMPLE_BYTES: Final = 1 << 14
+"""Up to this size, seeding and converting a sample takes longer than handling its values."""
 
 
 class NotAPairError(RunError):
@@ -122,7 +128,7 @@ class PairSamples(TreeSamples):
     def hash_inputs(self) -> Keys:
         """Read all samples, and return a hash of the input of each."""
         chunks = np.array_split(self.indices, -(-len(self) // 256))
-        inputs = ([self.read_pair(number)[0] for number in chunk.tolist()] for chunk in chunks)
+        inputs = ([block for block, _ in self._read_blocks(chunk.tolist())] for chunk in chunks)
         return self._read_as_given(lambda: np.concatenate(list(map(_hash_inputs, inputs))))
 
     def _read_as_given[T](self, read: Callable[[], T]) -> T:
@@ -151,7 +157,9 @@ class PairSamples(TreeSamples):
         Raises:
             RunError: the dataset raises an error, or does not return an (input, target) pair.
         """
-        sample = self._fetch(self.dataset.__getitem__, number, draw, number)
+        return self._to_pair(number, self._fetch(self.dataset.__getitem__, number, draw, number))
+
+    def _to_pair(self, number: int, sample: Any) -> tuple[Tensor, Any]:
         what = f"{self.batcher.name}: {self.describe(number)}"
         if not _is_pair(sample):
             raise NotAPairError(
@@ -160,19 +168,66 @@ class PairSamples(TreeSamples):
         if self.batcher.conversions.inputs:
             inputs = to_input_tensor(_add_batch_axis(sample[0]), f"{what}: its inputs", single=True)
         else:
-            inputs = self._plain_inputs(sample[0], what)
+            inputs = self._plain_inputs([sample[0]], what)
+        return self._for_model(inputs), sample[1]
+
+    def _for_model(self, inputs: Tensor) -> Tensor:
         if self.batcher.moves_channels:
             inputs = to_channels_first(inputs)
-        return inputs if self.convert is None else self.convert(inputs), sample[1]
+        return inputs if self.convert is None else self.convert(inputs)
 
-    def _plain_inputs(self, given: Any, what: str) -> Tensor:
-        """Return an input as the plain path stacks it. Raises NotAPairError unless that gives one ordinary tensor."""
+    def _read_blocks(self, numbers: Sequence[int]) -> Iterator[tuple[Tensor, list[Any]]]:
+        """Yield what :meth:`read_pair` gives for some samples, as batches of inputs with a list of their targets.
+
+        Small samples that draw no random numbers are seeded and converted together. Others come one at a time.
+        """
+        rest = numbers
+        if self.generators is None:
+            rest, (first, has_drawn) = numbers[1:], self._fetch_together(numbers[:1])
+            inputs, target = self._to_pair(numbers[0], first[0]) if first else self.read_pair(numbers[0])
+            yield inputs, [target]
+            if rest and not has_drawn and count_bytes((inputs, target)) <= _SMALL_SAMPLE_BYTES:
+                samples, has_drawn = self._fetch_together(rest)
+                if samples and not has_drawn:
+                    yield from self._to_blocks(rest, samples)
+                    return
+        for inputs, target in map(self.read_pair, rest):
+            yield inputs, [target]
+
+    def _fetch_together(self, numbers: Sequence[int]) -> tuple[list[Any], bool]:
+        """Return samples that are read under one seed, and whether they have drawn from it. An error gives none."""
+        rng, samples = ThreadLocalRng(0), list[Any]()
+        position = python_rng_position()
         try:
-            inputs = stack_entries([given], self.batcher.conversions, is_target=False)
+            with rng.activate():
+                for number in numbers:
+                    samples.append(self.dataset[number])
+                    self.reader.report_progress()
+        except Exception:  # noqa: BLE001 - `read_pair` then names the sample
+            return [], False
+        return samples, rng.is_used or python_rng_position() != position
+
+    def _to_blocks(self, numbers: Sequence[int], samples: list[Any]) -> list[tuple[Tensor, list[Any]]]:
+        """Convert samples at once if their inputs are alike. Otherwise convert each, so that an error names it."""
+        if all(map(_is_pair, samples)) and _are_alike(given := [inputs for inputs, _ in samples]):
+            with suppress(ConfigError, NotAPairError):
+                if self.batcher.conversions.inputs:
+                    stacked = torch.stack(given) if isinstance(given[0], Tensor) else np.stack(given)
+                    inputs = to_input_tensor(stacked, self.batcher.name)
+                else:
+                    inputs = self._plain_inputs(given, self.batcher.name)
+                return [(self._for_model(inputs), [target for _, target in samples])]
+        return [(inputs, [target]) for inputs, target in map(self._to_pair, numbers, samples, strict=True)]
+
+    def _plain_inputs(self, given: list[Any], what: str) -> Tensor:
+        """Return inputs as the plain path stacks them. Raises NotAPairError unless that gives one ordinary tensor."""
+        try:
+            inputs = stack_entries(given, self.batcher.conversions, is_target=False)
         except CollateError as error:
             raise NotAPairError(f"{what}: {error}") from None
         if not isinstance(inputs, Tensor) or not is_holdable(inputs):
-            raise NotAPairError(f"{what} has the inputs {describe_tree(given)}; give all samples one tensor of numbers")
+            found = describe_tree(given[0])
+            raise NotAPairError(f"{what} has the inputs {found}; give all samples one tensor of numbers")
         return inputs.cpu()
 
     def map_pairs[T](self, function: Callable[[int, Tensor, Any], T], join: Callable[[list[T]], T]) -> list[T]:
@@ -183,7 +238,9 @@ class PairSamples(TreeSamples):
 
         def read(start: int) -> T:
             numbers = range(start, min(start + _SAMPLES_PER_TASK, len(self.dataset)))
-            return join([function(number, *self.read_pair(number)) for number in numbers])
+            blocks = self._read_blocks(numbers)
+            pairs = (pair for inputs, targets in blocks for pair in zip(inputs.split(1), targets, strict=True))
+            return join([function(number, *pair) for number, pair in zip(numbers, pairs, strict=True)])
 
         tasks = [self.reader.submit(partial(read, start)) for start in range(0, len(self.dataset), _SAMPLES_PER_TASK)]
         try:
@@ -261,16 +318,25 @@ class PairSamples(TreeSamples):
 
 
 def _hash_inputs(inputs: list[Tensor]) -> Keys:
-    """Return the keys of batches of one, which may differ in shape."""
-    if all(values.shape == inputs[0].shape for values in inputs):
+    """Return the keys of some batches, whose samples may differ in shape."""
+    if all(values.shape[1:] == inputs[0].shape[1:] for values in inputs):
         return hash_rows(torch.cat(inputs))
     return np.concatenate([hash_rows(values) for values in inputs])
 
 
+def _are_alike(inputs: list[Any]) -> bool:
+    """Return whether all inputs are plain tensors, or all arrays, of one shape, dtype and device."""
+    if set(map(type, inputs)) not in ({Tensor}, {np.ndarray}):
+        return False
+    return len({(each.shape, each.dtype, each.device) for each in inputs}) == 1
+
+
 def _is_pair(sample: Any) -> bool:
     """Return whether a sample is an array of inputs and a target, which may be text."""
-    if not isinstance(sample, tuple | list) or len(sample) != 2:
+    if not isinstance(sample, (tuple, list)) or len(sample) != 2:
         return False
+    if isinstance(sample[0], _NUMERIC) and isinstance(sample[1], _NUMERIC):  # the usual case, and quick to tell
+        return True
     for value, kinds in zip(sample, ("biuf", "biufU"), strict=True):
         try:
             if isinstance(value, Mapping) or (

@@ -1,5 +1,6 @@
 """Copies of a sample are never both trained on and scored. Inputs that are equal by chance are no copies."""
 
+import random
 import re
 
 import cv2
@@ -12,6 +13,8 @@ from structlearn.hpc.config.sections.data import CustomData, TokenFiles
 from structlearn.hpc.config.sections.data_images import CustomImages
 from structlearn.hpc.data import PriorTraining, load_dataset, split_overlap, text_overlap
 from structlearn.hpc.data.published import token_ids
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
+from structlearn.hpc.data.sample_hashing import hash_rows
 from structlearn.hpc.runtime.errors import ConfigError
 
 RNG = np.random.default_rng(0)
@@ -129,6 +132,38 @@ def test_a_large_dataset_does_not_train_on_a_given_test_split(load, form):
 def test_a_large_dataset_without_copies_is_only_probed(load):
     load(samples := Large(np.arange(5000)))
     assert samples.reads < 1000
+
+
+class Small:
+    """Pairs of which those that `draws` selects add a random number to their input."""
+
+    def __init__(self, convert, draws, draw):
+        self.convert, self.draws, self.draw = convert, draws, draw
+
+    def __len__(self):
+        return len(X)
+
+    def __getitem__(self, number):
+        return self.convert(X[number] + (self.draw() if self.draws(number) else 0)), Y[number]
+
+
+@pytest.mark.parametrize("converts", [False, True])
+@pytest.mark.parametrize(
+    "samples",
+    [
+        Small(torch.from_numpy, lambda _: False, None),
+        Small(np.float64, lambda number: number % 7 == 3, lambda: torch.rand(()).item()),
+        Small(np.ndarray.tolist, lambda number: number > 50, np.random.rand),
+        Small(torch.from_numpy, lambda _: True, random.random),
+    ],
+    ids=["no draws", "rare in torch", "late in numpy", "always in Python"],
+)
+def test_samples_that_are_read_together_have_the_stored_keys_of_single_ones(load, samples, converts):
+    part, alone = load(samples, convert_inputs=converts, test=0.0, validation=0.0).train, []
+    for number in range(len(samples)):
+        with seeded_global_rngs(0):
+            alone.append(torch.as_tensor(samples[number][0]).float())
+    assert np.array_equal(part.hash_inputs(), hash_rows(torch.stack(alone)))
 
 
 def test_subsets_of_one_dataset_do_not_share_copies(load):
