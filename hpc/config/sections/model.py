@@ -35,7 +35,8 @@ class BuiltinModel:
     norm: Norm | None = None
     """Normalization of the hidden layers; it does not change which weights are drawn. Not for `lstm` or `llama`.
 
-    - null: none for `mlp`, `cnn`, `cvnn`, `lenet` and `alexnet`; BatchNorm for the other convolutional networks.
+    - null: none for `mlp`, `cnn`, `cvnn`, `lenet` and `alexnet`; BatchNorm for the other convolutional networks, or
+      `layer` with `data.partition`.
     - `batch`: BatchNorm, after each hidden linear layer and convolution.
     - `layer`: LayerNorm in the same places, over all channels and positions, so batches may be tiny. A method that
       removes units then needs `width` among `pruning.units`.
