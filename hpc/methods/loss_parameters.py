@@ -15,6 +15,7 @@ from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.method import Method
+from structlearn.torch_utils.weight_count import count_weights
 
 _PREFIX: Final = "structlearn_loss:"
 
@@ -66,4 +67,4 @@ def is_loss_parameter(name: str) -> bool:
 def count_model_parameters(model: nn.Module) -> int:
     """Return the number of a model's own parameters, without those of lazy layers that have no weights yet."""
     own = (parameter for name, parameter in model.named_parameters() if not is_loss_parameter(name))
-    return sum(parameter.numel() for parameter in own if not nn.parameter.is_lazy(parameter))
+    return count_weights(parameter for parameter in own if not nn.parameter.is_lazy(parameter))

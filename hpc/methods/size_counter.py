@@ -12,7 +12,7 @@ from torch import nn
 from structlearn.hpc.data.reading.rng import python_rng_position
 from structlearn.hpc.methods.loss_parameters import count_model_parameters
 from structlearn.tasks.batch_tree import map_tensors
-from structlearn.torch_utils.example_inputs import Example
+from structlearn.torch_utils.example_inputs import MISSING_GRADIENTS, Example, detect_need_of_gradients
 from structlearn.torch_utils.flop_count import FlopCounter, flops_by_module
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_python_rng_state, use_buffer_copies
@@ -90,7 +90,14 @@ class SizeCounter:
             place = next(copy.parameters()).device
             with torch.compiler.set_stance("force_eager"):
                 example = map_tensors(lambda each: each.to(place, copy=True), self._example)
-                return round(sum(self._counter(copy, example).values()))
+                try:
+                    counts = self._counter(copy, example)
+                except RuntimeError as error:
+                    if not MISSING_GRADIENTS.search(str(error)):
+                        raise
+                    detect_need_of_gradients(copy, example)
+                    counts = self._counter(copy, example)
+                return round(sum(counts.values()))
 
 
 def _drop_custom_hooks(model: nn.Module) -> None:

@@ -48,6 +48,7 @@ from structlearn.tasks.batch_tree import describe_tree, iter_tensors, map_tensor
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import use_buffer_copies
+from structlearn.torch_utils.weight_count import count_weights
 from structlearn.training.plain import needs_folding, plain
 
 
@@ -115,7 +116,7 @@ def write_export(network: ExportableModel, kind: str, out: Path) -> ExportResult
         sync_folder(out.parent)
     except OSError as error:
         raise RunError(f"{out} cannot be written ({error.strerror or error}); choose another --out") from None
-    parameters = sum(parameter.numel() for parameter in model.parameters())
+    parameters = count_weights(model.parameters())
     return ExportResult(size, parameters, (*network.notes, *notes, *steps, *saved.notes, *saved.warnings), inputs)
 
 
@@ -193,7 +194,7 @@ def make_exportable(finished: FinishedRun, run_dir: Path, *, only_weights: bool 
             signature = found if _needs_signature(finished, trained, tried) else None
             axes = DynamicAxes.find(trained, tried, lengths=not only_weights and _may_vary_in_length(finished))
             compared = resize_inputs(tried.example, axes.batch)
-        in_turn = bool(axes.batch) and not is_folded and isinstance(compared, Tensor) and has_long_sequences(compared)
+        in_turn = len(axes.batch) == 1 and scaler is None and has_long_sequences(compared)
         try:
             reference = ReferenceOutputs(trained, compared, found or _weights, in_turn=in_turn)
         except Exception as error:
@@ -242,7 +243,7 @@ def _fold(trained: nn.Module, scaler: TargetScaler | None, reference: ReferenceO
         reference.rescale(scaler.std, scaler.mean)
         if model is not trained:
             rescale_outputs(model, scaler.std, scaler.mean)
-    if model is not trained and reference.matches(model):
+    if model is not trained and reference.matches(model, original=trained):
         return model, True
     if scaler is not None:
         rescale_by_hook(trained, scaler.std, scaler.mean)

@@ -41,6 +41,7 @@ from structlearn.tasks.batch_tree import Batch, iter_tensors, map_tensors
 from structlearn.tasks.model_call import ForwardFn, ModelCall
 from structlearn.tasks.target_kinds import TARGET_KINDS
 from structlearn.torch_utils.seeding import make_generator
+from structlearn.torch_utils.weight_count import count_weights
 
 CALIBRATION_SAMPLES: Final = 512
 TIMING_ROUNDS, TIMING_SECONDS = 7, 0.02
@@ -112,7 +113,7 @@ def export_int8(run_dir: Path, out: Path, size: float | str | None = None) -> In
         except OSError as error:
             raise RunError(f"{out} cannot be written ({error.strerror or error}); choose another --out") from None
     samples = sum(len(next(iter(feed.values()))) for feed in feeds)
-    parameters = sum(parameter.numel() for parameter in exportable.model.parameters())
+    parameters = count_weights(exportable.model.parameters())
     written = ExportResult(
         files["int8"]["bytes"], parameters, (*exportable.notes, *notes, *steps, *saved.notes, *saved.warnings), inputs
     )

@@ -351,7 +351,7 @@ the caption says so. With one of them as `--x`, `tuning.tex` gives that cost of 
 
 Compute: `--x compute` and `--score compute` are the FLOPs of training, on a logarithmic axis: 3 times the recorded
 forward FLOPs for each training sample, as a backward pass costs two forward passes. A multiply-add is two FLOPs. Matrix
-products and convolutions count, also the output layer's, and attention as if it had no causal mask. The optimizer,
+products, FFTs and convolutions count, also the output layer's, and attention as if it had no mask. The optimizer,
 second passes, recomputation, a teacher and evaluations are left out. Frozen and masked weights count in full. Your own
 sequences count by their tokens, without padding, each with the FLOPs of a position of the first samples; before version
 0.6.0, all count as long as those. In a run that prunes, samples count with the model's size at the evaluation before

@@ -13,6 +13,7 @@ from structlearn.budget.cost_model import CostModel, Term
 from structlearn.structure import Plan, Structure
 from structlearn.torch_utils.example_inputs import Example, place_example
 from structlearn.torch_utils.flop_count import FlopCounter, flops_by_module
+from structlearn.torch_utils.weight_count import count_weights
 
 type PrunedCopy = Callable[[Plan], nn.Module]
 """Returns a copy of the model as it would be exported after one more cut, in evaluation mode."""
@@ -97,7 +98,7 @@ class Parameters(Count):
 
     def size(self, model: nn.Module) -> float:
         """Count the parameters."""
-        return sum(each.numel() for each in model.parameters())
+        return count_weights(model.parameters())
 
 
 class Flops(Count):
@@ -125,7 +126,7 @@ class Flops(Count):
 
 def parameter_terms(model: nn.Module) -> list[Term]:
     """Return a term for the entries of each parameter."""
-    return [Term(name, each.numel()) for name, each in model.named_parameters()]
+    return [Term(name, count_weights([each])) for name, each in model.named_parameters()]
 
 
 def flop_terms(model: nn.Module, example: Example, counter: FlopCounter = flops_by_module) -> tuple[list[Term], float]:

@@ -27,6 +27,7 @@ from structlearn.structure.verify import describe_difference
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, place_example
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state, restore_modes, seed_generators
+from structlearn.torch_utils.weight_count import count_weights
 
 FUNCTIONAL_NAMES: Final[Mapping[type[nn.Module], str]] = {
     nn.ReLU: "relu",
@@ -291,4 +292,4 @@ def _check_outputs(before: list[Tensor], after: list[Tensor], *, function: bool)
 
 
 def _count_parameters(model: nn.Module) -> int:
-    return sum(each.numel() for each in model.parameters())
+    return count_weights(model.parameters())

@@ -1,5 +1,6 @@
 """Turn an example input (a tensor, tuple, list or dict) into the arguments of a model call."""
 
+import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import combinations, count
@@ -13,12 +14,16 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from structlearn.arguments.signatures import read_signature
 from structlearn.torch_utils.model_copy import copy_model
-from structlearn.torch_utils.restore_state import preserve_rng_state
+from structlearn.torch_utils.restore_state import model_device, preserve_python_rng_state, preserve_rng_state
 
 type Example = Tensor | tuple[Any, ...] | list[Any] | Mapping[str, Any]
 """A batch, a tuple or list of positional arguments, or a dict of keyword arguments."""
 LABEL_KEYS: Final = ("labels", "label")
 """Keys of a dict that hold its targets: the name that transformers' models take, and that of many datasets."""
+MISSING_GRADIENTS: Final = re.compile(r"(not|n't) require grad|requires_grad=False")
+"""How torch says that `autograd.grad`, `backward`, `register_hook` or `retain_grad` has met no graph."""
+_NEEDS_GRADIENTS: Final = "_structlearn_needs_gradients"
+"""An attribute of a model, so that its copies have it too."""
 _MAX_LENGTH_ARGUMENTS: Final = 3
 """The most arguments that are tried as lengths together, as for three packed texts."""
 _HOST_POSITIONS: Final[WeakKeyDictionary[nn.Module, dict[object, list[int]]]] = WeakKeyDictionary()
@@ -51,7 +56,41 @@ def example_arguments(model: nn.Module, example: Example) -> tuple[Any, ...]:
 
 
 def call_with_arguments(function: Any, arguments: tuple[Any, ...]) -> Any:
-    """Call a model or function with the result of :func:`example_arguments`."""
+    """Call a model or function with the result of :func:`example_arguments`.
+
+    A model that :func:`needs_gradients` gets them, for all floating-point inputs.
+    """
+    if not needs_gradients(function):
+        return _call(function, arguments)
+    with torch.enable_grad():
+        return _call(function, map_arguments(_differentiable, arguments))
+
+
+def _differentiable(tensor: Tensor) -> Tensor:
+    return tensor.detach().requires_grad_() if tensor.is_floating_point() else tensor
+
+
+def needs_gradients(model: object) -> bool:
+    """Return whether :func:`detect_need_of_gradients` has found that a model fails without them."""
+    return _NEEDS_GRADIENTS in getattr(model, "__dict__", ())
+
+
+def detect_need_of_gradients(model: nn.Module, example: Example) -> None:
+    """Mark a model that differentiates in its forward pass, and leaves it to its caller to turn gradients on."""
+    arguments = example_arguments(model, example)
+    for device in ("meta", None):
+        try:
+            with torch.no_grad(), preserve_rng_state(model), preserve_python_rng_state():
+                placed = place_arguments(model, arguments, device or model_device(model))
+                _call(copy_model(model, device, lazy=True), map_arguments(torch.clone, placed))
+        except Exception as error:  # noqa: BLE001 - it may need values; the method that traces it reports other errors
+            if not MISSING_GRADIENTS.search(str(error)):
+                continue
+            vars(model)[_NEEDS_GRADIENTS] = True
+        return
+
+
+def _call(function: Any, arguments: tuple[Any, ...]) -> Any:
     if arguments and isinstance(arguments[-1], KeywordArguments):
         return function(*arguments[:-1], **arguments[-1])
     return function(*arguments)

@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
-from torch.utils.flop_counter import FlopCounterMode
 
 from structlearn.torch_utils.attention import without_attention_fast_path
 from structlearn.torch_utils.example_inputs import (
@@ -20,9 +19,11 @@ from structlearn.torch_utils.example_inputs import (
     argument_tensors,
     call_with_arguments,
     example_arguments,
+    needs_gradients,
 )
 from structlearn.torch_utils.fused_attention import FusedAttention
 from structlearn.torch_utils.meta_branches import same_on_all_branches
+from structlearn.torch_utils.operator_flops import OperatorCounter
 from structlearn.torch_utils.repeated_sample import CheckIndices, has_only_samples, repeat_first_sample
 from structlearn.torch_utils.restore_state import model_device, override_attribute, trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
@@ -72,7 +73,7 @@ class _CountedAttention(FusedAttention):
         key_lengths: The numbers of positions that were attended to.
     """
 
-    def __init__(self, counter: FlopCounterMode) -> None:
+    def __init__(self, counter: OperatorCounter) -> None:
         super().__init__()
         self._counter, self.correction = counter, 0
         self.key_lengths: set[int] = set()
@@ -101,8 +102,9 @@ class _Pass(NamedTuple):
 def count_flops(model: nn.Module, example: Example) -> int:
     """Return the FLOPs of a model's forward pass for one sample, in evaluation mode.
 
-    As in ``torch.utils.flop_counter``, only matrix products, convolutions and attention count, and a multiplication
-    with its addition is two FLOPs. The model's state and all random generators are left as they were.
+    Matrix products, convolutions, attention and FFTs count, also those of derivatives that the forward pass takes. A
+    multiplication with its addition is two FLOPs, and eight in a product of complex matrices. An FFT of N points is
+    5 N log2(N), and half of that for a real signal. The model's state and all random generators are left as they were.
 
     The result does not depend on the size of the batch. Work on all pairs of samples, such as a similarity matrix,
     and work that a batch needs only once, such as encoding class prototypes, count as in a batch of one.
@@ -185,29 +187,35 @@ def _count_pass(model: nn.Module, arguments: tuple[Any, ...]) -> _Pass:
 
 
 def _count_branch(model: nn.Module, arguments: tuple[Any, ...]) -> _Pass:
-    counter = FlopCounterMode(display=False)
+    counter = OperatorCounter()
     attention = _CountedAttention(counter)
     own: Counter[str] = Counter()
-    running, counted = [""], 0
+    running, counted, differentiated = [""], 0, ""
 
     def add_to_running_module() -> None:
-        nonlocal counted
+        nonlocal counted, differentiated
         total = counter.get_total_flops() + attention.correction
-        own[running[-1]] += total - counted
-        counted = total
+        own[differentiated or running[-1]] += total - counted
+        counted, differentiated = total, ""
 
     def enter(name: str, *_: Any) -> None:
         add_to_running_module()
         running.append(name)
 
-    def leave(*_: Any) -> None:
+    def leave(_module: nn.Module, _inputs: Any, output: Any) -> None:
         add_to_running_module()
-        running.pop()
+        name = running.pop()
+        if own[name] and isinstance(output, Tensor) and output.grad_fn is not None:
+            stack.callback(output.register_hook(partial(enter_backward, name)).remove)
+
+    def enter_backward(name: str, _gradient: Tensor) -> None:
+        # A derivative through a layer shrinks with that layer, so a budget must see it there.
+        nonlocal differentiated
+        add_to_running_module()
+        differentiated = name
 
     def stop_gradients(*_: Any) -> None:
-        torch.set_grad_enabled(False)
-        for parameter in model.parameters():  # the counter fails on a view of a trained one as a module's argument
-            stack.enter_context(override_attribute(parameter, "requires_grad", value=False))
+        torch.set_grad_enabled(needs_gradients(model))
 
     with trial_pass(model), evaluating(model), _countable_kernels(), ExitStack() as stack:
         # The model's own hooks run with gradients: without, that of `auto` would recompute BatchNorm statistics.

@@ -9,6 +9,7 @@ from structlearn.hpc.methods.optim.name_patterns import check_patterns_match, ma
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.torch_utils.model_traits import model_traits
+from structlearn.torch_utils.weight_count import count_weights
 
 
 def freeze_parameters(model: nn.Module, patterns: Collection[str]) -> None:
@@ -46,8 +47,8 @@ def check_head_is_trained(model: nn.Module, patterns: Collection[str]) -> None:
 
 def describe_frozen(model: nn.Module) -> Iterator[str]:
     """Yield a line about what :func:`freeze_parameters` has frozen, if anything."""
-    if frozen := sum(each.numel() for each in model.parameters() if is_left_out(each)):
-        total = sum(each.numel() for each in model.parameters())
+    if frozen := count_weights(filter(is_left_out, model.parameters())):
+        total = count_weights(model.parameters())
         norms = sum(not each.training for each in _norms_by_statistics(model).values())
         statistics = (
             f", and so are the running statistics of {format_count(norms, 'normalization layer')}" if norms else ""

@@ -12,6 +12,7 @@ from structlearn.hpc.methods.optim.name_patterns import check_patterns_match, ma
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.inspection.weight_decay import no_decay_parameters
+from structlearn.torch_utils.weight_count import count_weights
 
 
 class UserParameters:
@@ -108,7 +109,7 @@ def describe_groups(config: OptimizerConfig, parts: list[OptimizerPart]) -> Iter
         selection = ", ".join(entry.patterns) + ("" if entry.ndim is None else f" with ndim {entry.ndim}")
         options = [*filter(None, [entry.name]), *(f"{name} {each}" for name, each in entry.optimizer_options().items())]
         if taken:
-            size = f"{sum(each.numel() for each in taken):,} parameters in {format_count(len(taken), 'tensor')}"
+            size = f"{count_weights(taken):,} parameters in {format_count(len(taken), 'tensor')}"
             yield f"{key}: {selection} ({size}): {', '.join(options) or 'the options of the section'}"
         else:
             yield f"{key}: has no effect, because all of {selection} is frozen or in an earlier group"
