@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -12,9 +12,12 @@ from torch.nn.functional import linear
 from structlearn.alrao.head_memory import bytes_per_head, device_memory, warn_heads_cannot_fit
 from structlearn.arguments.checks import check_count
 
+type Convolution = nn.Conv1d | nn.Conv2d | nn.Conv3d
+CONVOLUTIONS: Final = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
+
 
 class Heads(nn.Module):
-    """K copies of a linear layer (or of a 1x1 convolution), side by side.
+    """K copies of a linear layer (or of a 1x1 convolution of any dimension), side by side.
 
     The copies' outputs are stacked along the batch axis, as if the batch were K times as large: (batch, ...) becomes
     (K batch, ...). So the rest of the model treats each copy's output as it treats that of a single output layer.
@@ -34,10 +37,12 @@ class Heads(nn.Module):
     _memory = math.inf
     """Bytes of the device, kept here because compiled code cannot ask for them. Infinite after the warning."""
 
-    def __init__(self, layer: nn.Linear | nn.Conv2d, count: int, *, same: bool = False) -> None:
+    def __init__(self, layer: nn.Linear | Convolution, count: int, *, same: bool = False) -> None:
         super().__init__()
         self.count = check_count("heads", count)
-        self.convolution = isinstance(layer, nn.Conv2d)
+        self.dimensions = layer.weight.dim() - 2
+        """The number of axes of a convolution's positions; 0 for a linear layer."""
+        self.convolution = self.dimensions > 0
         self._memory = device_memory(layer.weight.device)
         self._check_memory(layer.weight.flatten(1), rows=0, training=False)
         weights, biases = [], []
@@ -69,7 +74,7 @@ class Heads(nn.Module):
             self._memory = math.inf
 
     def forward(self, z: Tensor) -> Tensor:
-        """Map features (batch, ..., D) to (2 K batch, ..., C), or (batch, D, H, W) to (2 K batch, C, H, W).
+        """Map features (batch, ..., D) to (2 K batch, ..., C), or (batch, D, ...) to (2 K batch, C, ...).
 
         Without gradients, or in evaluation, the result is (K batch, ...).
         """
@@ -81,12 +86,12 @@ class Heads(nn.Module):
         outputs: Tensor = _StackedLinear.apply(z, self.weight, self.bias, 2 if twice else 1)
         return outputs.movedim(-1, 1) if self.convolution else outputs
 
-    def plain(self, copy: int) -> nn.Linear | nn.Conv2d:
+    def plain(self, copy: int) -> nn.Linear | Convolution:
         """Return copy number `copy` as a plain layer."""
         _, outputs, features = self.weight.shape
-        layer: nn.Linear | nn.Conv2d
+        layer: nn.Linear | Convolution
         if self.convolution:
-            layer = nn.Conv2d(features, outputs, 1, bias=self.bias is not None)
+            layer = CONVOLUTIONS[self.dimensions - 1](features, outputs, 1, bias=self.bias is not None)
         else:
             layer = nn.Linear(features, outputs, bias=self.bias is not None)
         layer = layer.to(self.weight)

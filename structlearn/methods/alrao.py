@@ -105,13 +105,21 @@ class AllRates(OptimizerMethod):
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
         """Wrap the model in Alrao, which has one copy of the output layer for each of several learning rates."""
+        from torch import nn
+
         from structlearn.alrao import Alrao
+        from structlearn.inspection.fx_graph import last_layer
 
         self.check_task(setting)
-        return Alrao(
+        head = self.head
+        if head is None and setting.skips_1d_and_3d_heads:
+            head = last_layer(model, (nn.Linear, nn.Conv2d))
+        wrapped = Alrao(
             model, task="regression" if setting.task == "regression" else "classification", heads=self.heads,
-            head=self.head, theta=self.theta, per=self.per, same=setting.is_pretrained(model), rescue=self.rescue,
+            head=head, theta=self.theta, per=self.per, same=setting.is_pretrained(model), rescue=self.rescue,
         )  # fmt: skip
+        wrapped.has_classes_last = setting.task == "sequence"
+        return wrapped
 
     def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":  # type: ignore[override]
         """Return the optimizer, with per-unit learning rates drawn from `seed`."""
@@ -150,7 +158,8 @@ class alrao(AllRates):
     unit whose weights explode is given up, and the others continue, unless `rescue` is off.
 
     A tied output layer is untied, with a warning. In a model that was not tied, GPT-2's ``Conv1D`` has a rate for each
-    input, not for each output. Segmentation needs a 1x1 output layer. Not for multi-label or custom tasks.
+    input, not for each output. The output layer is a linear one, or a convolution of any dimension with kernel size 1.
+    Not for multi-label or custom tasks: the heads are weighted by likelihoods, which a task's loss does not give.
     """
 
     name: Literal["alrao"] = "alrao"

@@ -91,6 +91,10 @@ class Setting:
     """Whether the training shards the model itself, so that no device has room for a second one."""
     flop_counter: "Callable[[nn.Module, Example], dict[str, float]] | None" = None
     """For a pruner: returns the FLOPs of each module of a model; None: a plain forward pass counts them."""
+    without_batch_norm: tuple[str, ...] | None = None
+    """The layers after which a scaling adds no BatchNorm; None: the example shows them."""
+    skips_1d_and_3d_heads: bool = False
+    """Whether Alrao passes over a Conv1d or Conv3d in its search for the output layer, as a stored run may have."""
 
     @property
     def example(self) -> "Example":

@@ -28,7 +28,14 @@ def add_scaling(
     if setting.is_pretrained(model):
         return scala.adopt(model, scaling=scaling, keep_function=True)
     adapts = init_std is None or init_std < 1
-    return scala.adopt(model, scaling=scaling, batch_norm=batch_norm, init_std=init_std or 1.0, adapt_to_outputs=adapts)
+    return scala.adopt(
+        model,
+        scaling=scaling,
+        batch_norm=batch_norm,
+        without_batch_norm=setting.without_batch_norm or (),
+        init_std=init_std or 1.0,
+        adapt_to_outputs=adapts,
+    )
 
 
 @section
@@ -43,7 +50,10 @@ class Scaled(Method):
     """Scaling factor of a layer's k-th input: the same for all (uniform), falling as 1/(sqrt(k) log k) (sqrt_log), or
     falling as 1/k (inverse). In the first layer it is the same for all."""
     batch_norm: Flag = True
-    """Add a BatchNorm after each layer that has none before the next layer; the scaling relies on it."""
+    """Add a BatchNorm after each layer that has none before the next layer; the scaling relies on it. A linear
+    layer on sequences or fields gets none, because its units are on the last axis. No layer gets one if the model or
+    the loss differentiates by the inputs, as a force field or a PINN does. `prepare` sees only the model, on its
+    `example`, so give false there if your loss does that."""
     init_std: Annotated[Positive | None, IfNull(rule="1 with up to ten outputs, and less with more")] = (
         defaults.SCALED_INIT_STD
     )

@@ -2,7 +2,7 @@
 
 import copy
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
 
 import torch
@@ -33,6 +33,7 @@ def adopt(
     scaling: str = defaults.SCALING,
     keep_function: bool = False,
     batch_norm: bool = False,
+    without_batch_norm: Collection[str] = (),
     s2: float | None = None,
     tau_b2: float = 0.0,
     init_std: float = 1.0,
@@ -65,7 +66,8 @@ def adopt(
             from N(0, 1), with torch's global generator, and biases are 0 (or have variance `tau_b2`).
         batch_norm: Put a BatchNorm right after each layer whose values reach another layer without one on the way.
             Layer and BatchNorm are then an `nn.Sequential` in the layer's place. Linear layers must then see
-            (batch, features).
+            (batch, features), and the loss must not differentiate by the inputs.
+        without_batch_norm: Names of layers that get none all the same.
         s2: s^2 of all layers but the output layer, instead of the values for their activations.
         tau_b2: Variance of the biases at the start. It is a part of s^2. Layers without a bias have 0.
         init_std: Standard deviation of w~ in the layers whose outputs go straight into a BatchNorm; their sigma is
@@ -94,6 +96,7 @@ def adopt(
     for sequence, variance in rules.values():
         factors(sequence, 1, s2=variance, tau_b2=tau_b2)  # raises errors before anything is changed
     unnormalized = [name for name in layers if batch_norm and graph.is_unnormalised(name)]
+    unnormalized = [name for name in unnormalized if name not in without_batch_norm]
     last = {name: len(layer.get_parameter("weight")) for name, layer in layers.items() if graph.is_head(name)}
     outputs = 1 if keep_function else max(last.values(), default=1)
     adapts = adapt_to_outputs and outputs > defaults.FEW_OUTPUTS

@@ -65,13 +65,13 @@ from structlearn.training.cuts.base import Cuts
 from structlearn.training.cuts.by_level import LevelCuts
 from structlearn.training.cuts.by_step import AwaitedCuts
 from structlearn.training.cuts.for_pruner import cuts_for_pruner
-from structlearn.training.method_setup import attach_regularizers, convert_model, create_step_hooks
+from structlearn.training.method_setup import attach_regularizers, convert_model, create_step_hooks, study_example
 from structlearn.training.model_analysis import ModelAnalysis
 from structlearn.training.model_copies import ModelCopies
 from structlearn.training.model_export import ModelExporter
 from structlearn.training.notices import log_message
 from structlearn.training.optimizer_hooks import OptimizerHooks
-from structlearn.training.saved_options import convert_again, method_of_state, replace_parameters
+from structlearn.training.saved_options import convert_again, has_other_batch_norms, method_of_state, replace_parameters
 from structlearn.training.state_check import check_same_sets
 from structlearn.training.strength_knobs import find_knobs
 from structlearn.training.training_inputs import TrainingInputs
@@ -122,7 +122,7 @@ class TrainingCore:
     def __init__(self, model: nn.Module, methods: Sequence[Method], setting: Setting, seed: int | None = None) -> None:
         check_methods(methods, criterion=False)
         self.methods = sorted(methods, key=lambda method: method.last - method.first)
-        setting = _with_declaration(setting, methods)
+        setting = study_example(model, methods, _with_declaration(setting, methods))
         self.setting, self._seed = setting, seed
         is_redrawn = any(method.adds_scaling for method in methods)
         self._first_setting = replace(setting, trained=setting.is_pretrained(model)) if is_redrawn else setting
@@ -649,12 +649,15 @@ class TrainingCore:
         with self._copyable(), preserve_rng_state(self.model):
             saved = [method_of_state(method, state, self.model, self.setting) for method in self.methods]
             changed = [method for method, own in zip(saved, self.methods, strict=True) if method is not own]
+            if has_other_batch_norms(state, self.model, self._first_setting):
+                self._first_setting = replace(self._first_setting, without_batch_norm=())
+                changed = [method for method in saved if method.adds_scaling or method in changed]
             if not changed:
                 return False
             if self.head is not None or self.plan:
                 raise ValueError(
-                    f"this state's {changed[0].name} left attention alone, and this training has already removed "
-                    f"units; prepare the model again (a sparse one with resuming=True), then load the state"
+                    f"this state's {changed[0].name} gave the model other layers, and this training has already "
+                    f"removed units; prepare the model again (a sparse one with resuming=True), then load the state"
                 )
             if self.sparsifier is not None:
                 self.sparsifier.finalize(self.model)

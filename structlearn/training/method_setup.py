@@ -4,19 +4,30 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
+import torch
 from torch import distributed, nn
 
 from structlearn.arguments.hook_names import renamed_method_problem
 from structlearn.interfaces.process_group import is_distributed
 from structlearn.interfaces.replicas import Replicas
 from structlearn.interfaces.step_hook import RENAMED_HOOKS, StepHook
+from structlearn.methods import shade
 from structlearn.methods.method import Method, Setting
 from structlearn.regularizers import InputNoise, Regularizer, Regularizers, Shade
 from structlearn.regularizers.parameter_state import ParameterStateHook, check_parameter_state
 from structlearn.regularizers.regularizer import ForwardCheck
 from structlearn.regularizers.shadow import Shadowed
+from structlearn.scala.batch_norm_trial import layers_unfit_for_batch_norm
 from structlearn.sparse import Sparsifier
-from structlearn.torch_utils.example_inputs import call_on_copy, example_arguments, runs_on_copy
+from structlearn.torch_utils.example_inputs import (
+    call_on_copy,
+    call_with_arguments,
+    detect_need_of_gradients,
+    example_arguments,
+    map_arguments,
+    place_example,
+    runs_on_copy,
+)
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import preserve_rng_state, seed_generators
 from structlearn.torch_utils.seeding import seed_for
@@ -42,6 +53,26 @@ class EvidenceAllReduce(StepHook):
         if is_distributed():
             for tensor in self._model.summed_tensors():
                 distributed.all_reduce(tensor)
+
+
+def study_example(model: nn.Module, methods: Sequence[Method], setting: Setting) -> Setting:
+    """Return the setting with what the example shows for methods that change or trace the layers."""
+    example = setting.inputs
+    if example is None:
+        return setting
+    traces = any(
+        each.removes_units or each.masks_weights or each.adds_scaling or isinstance(each, shade) for each in methods
+    )
+    if traces and not setting.will_shard:  # there a pass on the host is slow
+        detect_need_of_gradients(model, example)
+    adds_norms = any(each.adds_scaling and getattr(each, "batch_norm", True) for each in methods)
+    if not adds_norms or setting.without_batch_norm is not None or setting.is_pretrained(model):
+        return setting
+
+    def run(trial: nn.Module) -> None:
+        call_with_arguments(trial, map_arguments(torch.clone, place_example(model, example)))
+
+    return replace(setting, without_batch_norm=layers_unfit_for_batch_norm(model, run))
 
 
 def convert_model(model: nn.Module, methods: Sequence[Method], setting: Setting, seed: int | None) -> nn.Module:

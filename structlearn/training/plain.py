@@ -10,7 +10,7 @@ from structlearn.models.base import Block
 from structlearn.scala import Scaled, unscaled
 from structlearn.shrinknets import Switch, fold
 from structlearn.torch_utils.backend_precision import full_precision
-from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments, needs_gradients
 from structlearn.torch_utils.model_copy import DetachedCopies
 from structlearn.torch_utils.model_traits import model_traits
 
@@ -57,7 +57,7 @@ def export_verified(model: nn.Module, example: Example | None) -> nn.Module:
         return folded
     with full_precision():
         try:
-            if isinstance(example, Tensor):
+            if isinstance(example, Tensor) and not needs_gradients(model):
                 reference = ReferenceOutputs(model, _in_dtype_of(model, example))
             else:
                 reference = ReferenceOutputs(model, example_arguments(model, example), call_with_arguments)

@@ -24,6 +24,7 @@ from structlearn.shrinknets.switch_layer import (
     detach_switch,
 )
 from structlearn.torch_utils.attention import resize_attention
+from structlearn.torch_utils.model_traits import model_traits
 
 
 def methods_with_attention(methods: Sequence[Method]) -> list[str]:
@@ -49,10 +50,16 @@ def method_of_state(method: Method, state: Mapping[str, Any], model: nn.Module, 
     return method
 
 
+def has_other_batch_norms(state: Mapping[str, Any], model: nn.Module, setting: Setting) -> bool:
+    """Return whether a saved training has a BatchNorm after a layer that the scaling has left without one here."""
+    prefix, weights = model_traits(model).name_prefix, state.get("model", ())
+    return any(f"{prefix}{name}.1.running_mean" in weights for name in setting.without_batch_norm or ())
+
+
 def convert_again(model: nn.Module, method: Method, setting: Setting) -> None:
     """Replace a model's scalings or switches with those of this method. The weights must be loaded afterwards."""
     for layer in list(model.modules()):
-        if isinstance(method, ScalingMethod) and isinstance(layer, Scaled):
+        if method.adds_scaling and isinstance(layer, Scaled):
             fold(layer)
         if isinstance(method, shrinknets) and attached_switch(layer) is not None:
             detach_switch(layer)

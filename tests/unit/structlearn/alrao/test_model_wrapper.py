@@ -10,6 +10,8 @@ from devices import DEVICE
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+import structlearn
+from structlearn import methods
 from structlearn.alrao import SGD, Alrao, adopt
 from structlearn.models import build
 
@@ -62,8 +64,8 @@ def convolutional() -> nn.Module:
     return nn.Sequential(nn.Conv2d(3, 4, 3), nn.Tanh(), nn.Conv2d(4, 5, 1), nn.AdaptiveAvgPool2d(1), nn.Flatten())
 
 
-def maps() -> nn.Module:
-    return nn.Sequential(nn.Conv2d(3, 4, 3), nn.Tanh(), nn.Conv2d(4, 5, 1))
+def maps(convolution: type[nn.Module] = nn.Conv2d) -> nn.Module:
+    return nn.Sequential(convolution(3, 4, 3), nn.Tanh(), convolution(4, 5, 1))
 
 
 def perceptron(*, bias: bool = True) -> nn.Module:
@@ -81,6 +83,8 @@ CASES = {
     "values without bias": ("regression", lambda: perceptron(bias=False), (4,), (5,)),
     "sequences of values": ("regression", perceptron, (3, 4), (3, 5)),
     "maps of values": ("regression", maps, (3, 4, 5), (5, 2, 3)),
+    "fields on a line": ("regression", lambda: maps(nn.Conv1d), (3, 6), (5, 4)),
+    "volumes of classes": ("classification", lambda: maps(nn.Conv3d), (3, 3, 4, 5), (1, 2, 3)),
 }
 
 
@@ -237,7 +241,7 @@ def test_what_cannot_be_copied_is_refused() -> None:
     with pytest.raises(ValueError, match=r"shares its weights with 0\.weight"):
         Alrao(tied)
     for model in (nn.Sequential(nn.Conv2d(3, 4, 3)), nn.Sequential(nn.ReLU()), nn.Linear(3, 4)):
-        with pytest.raises(ValueError, match="must be a Linear or a 1x1 Conv2d inside"):
+        with pytest.raises(ValueError, match="must be a Linear or a convolution with kernel size 1 inside"):
             Alrao(model)
     with pytest.raises(ValueError, match="unknown task"):
         Alrao(perceptron(), task="ranking")
@@ -308,3 +312,19 @@ def test_untying_changes_a_config_only_if_it_declares_the_tie(before: dict, afte
     net = Alrao(model, heads=K)
     assert net.untied
     assert vars(net.model.config) == after
+
+
+class TokenConvolution(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.embedding, self.head = nn.Embedding(5, 4), nn.Conv1d(4, 5, 1)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        return self.head(self.embedding(tokens).mT).mT
+
+
+def test_a_convolution_over_a_sequence_has_its_classes_last() -> None:
+    model, tokens = TokenConvolution(), torch.randint(5, (3, 5))
+    run = structlearn.prepare(model, methods.alrao(heads=1), task="sequence")
+    run.optimizer()
+    torch.testing.assert_close(run.loss(run.model(tokens), tokens), cross_entropy(model(tokens).mT, tokens))

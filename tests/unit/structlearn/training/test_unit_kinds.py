@@ -105,5 +105,5 @@ def test_a_cut_at_an_epochs_end_corrects_a_normalization_on_the_training_inputs(
 
 def test_masks_that_have_removed_units_refuse_a_state_that_left_attention_alone():
     state = prepared(m.magnitude(share=0.95, attention=False)).state_dict()
-    with pytest.raises(ValueError, match=r"left attention alone.*resuming=True"):
+    with pytest.raises(ValueError, match=r"gave the model other layers.*resuming=True"):
         prepared(m.magnitude(share=0.95)).load_state_dict(state)
