@@ -182,7 +182,7 @@ def build_training(
     load: Callable[[nn.Module], None] = lambda _: None,
     deviation: torch.Tensor | None = None,
     steps: int | None = None,
-    find_call: Callable[[nn.Module, Batch], ModelCall] = ModelCall.from_signature,
+    complete: Callable[[nn.Module, Setting], Setting] | None = None,
     model: nn.Module | None = None,
 ) -> TrainingCore:
     """Build a run's model and apply its methods, on the host. Used for training and for export.
@@ -197,7 +197,8 @@ def build_training(
         load: loads the initial weights into the model, before methods change it.
         deviation: standard deviation by which regression targets were divided, if they were.
         steps: optimizer steps of the whole run, if it is built for training.
-        find_call: returns how the model takes a batch.
+        complete: adds the inputs, and what else the caller knows of the loaded model, to the methods' setting. By
+            default, the inputs are those of `example`.
         model: the result of :func:`build_plain_model`, if the caller has needed it earlier.
     """
     if model is None:
@@ -213,17 +214,19 @@ def build_training(
         trained = None if isinstance(config.model, CustomModel) else False  # a function of the user's may load weights
     else:
         trained = True  # also where a checkpoint follows: its tensors have names and shapes by what methods do here
-    inputs = find_call(model, example).inputs(example)
     setting = Setting(
         "custom" if config.task else task,
         num_targets,
-        inputs,
-        trained,
-        deviation,
+        trained=trained,
+        deviation=deviation,
         steps=steps,
         batch_size=config.data.batch_size,
         will_shard=config.compute.shard > 1,
     )
+    if complete is None:
+        setting = replace(setting, inputs=ModelCall.from_signature(model, example).inputs(example))
+    else:
+        setting = complete(model, setting)
     training = TrainingCore(model, list(methods.values()), setting, seed=config.seed)
     check_head_is_trained(training.model, frozen)
     return training

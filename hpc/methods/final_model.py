@@ -2,6 +2,7 @@
 
 import operator
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType, SimpleNamespace
@@ -29,6 +30,7 @@ from structlearn.hpc.methods.build_training import build_training, configured_me
 from structlearn.hpc.methods.changed_attributes import SavedAttributes, load_attributes, owners_in
 from structlearn.hpc.methods.code_change_probe import probes_differ, repeat_probe
 from structlearn.hpc.methods.last_model import ModelNotStoredError, load_last_model, stored_and_reported_epochs
+from structlearn.hpc.methods.layer_choices import with_recorded_layers
 from structlearn.hpc.methods.loss_parameters import is_loss_parameter
 from structlearn.hpc.methods.model_object import check_model_object, model_builder, needs_model_error
 from structlearn.hpc.methods.scored_regularizers import (
@@ -37,11 +39,14 @@ from structlearn.hpc.methods.scored_regularizers import (
     parameter_state_hooks,
     remove_from_model,
 )
+from structlearn.hpc.methods.sharded_analysis import find_model_call
+from structlearn.hpc.methods.task_inputs import restore_inputs
 from structlearn.hpc.methods.torch_state import load_model_state
 from structlearn.hpc.run_folder import has_finished
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, remember_objects, remembered_objects, using_objects
 from structlearn.hpc.task.task_setup import needs_trial_batch
+from structlearn.methods.method import Setting
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.rebuild.layer_description import TracedModule
 from structlearn.regularizers import Regularizer, Regularizers
@@ -49,6 +54,7 @@ from structlearn.structure import Plan, Structure
 from structlearn.tasks.batch_tree import Batch, map_tensors
 from structlearn.tasks.model_call import ModelCall
 from structlearn.tasks.stored_batch import from_stored
+from structlearn.torch_utils.example_inputs import Example
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
 from structlearn.training.core import TrainingCore
@@ -112,6 +118,13 @@ class FinishedRun(NamedTuple):
     """The attributes that training has changed. The model has its own already."""
     owners: Mapping[str, object] = MappingProxyType({})
     """The objects in the model that these belong to."""
+    task_inputs: Example | None = None
+    """The arguments of a custom task's first call of the model, if the run has stored them."""
+
+    @property
+    def inputs(self) -> Any:
+        """What the model can be called with. Under a task, that may differ from the inputs of a batch."""
+        return self.example if self.task_inputs is None else self.task_inputs
 
     def without_regularizers(self) -> FinishedRun:
         """Remove the `attached` regularizers from the model, in place, and return the run with these `changes`."""
@@ -215,7 +228,7 @@ def load_finished_run(
         objects, bool(earlier), size is None and _is_above_budget(config, shared), load_preprocessing(run_dir, data),
         _recorded_row(shared, epoch), epoch != stored_epoch, shared.get("stream"), tuple(attached),
         samples_may_differ=shared["samples_may_differ"],
-        attributes=_selected_attributes(shared), owners=owners,
+        attributes=_selected_attributes(shared), owners=owners, task_inputs=_task_inputs(shared),
     )  # fmt: skip
     return _fold_to_plain(finished, run_dir) if plain else finished
 
@@ -318,7 +331,7 @@ def _fold_to_plain(finished: FinishedRun, run_dir: Path) -> FinishedRun:
     """Return a run with its model in plain torch layers. Raises RunError if there are none."""
     finished = finished.without_regularizers()
     try:
-        model = export_verified(finished.model, finished.example)
+        model = export_verified(finished.model, finished.inputs)
     except ValueError as error:
         raise RunError(f"{run_dir}: its network has no plain weights: {error}") from error
     if finished.scaler is not None and finished.config.task is None:  # a custom task's outputs need not be targets
@@ -361,16 +374,22 @@ def _restore_training(
                 f"{run_dir}: {config.model.name} gives different outputs than when the run was trained, with the same "
                 f"weights: its code has changed"
             )
-        calls.append(ModelCall.for_model(model, batch))
-        inputs.append(ModelCall.from_signature(model, batch).inputs(batch))
+        calls.append(find_model_call(model, batch))
+        task_inputs = _task_inputs(shared)
+        inputs.append(ModelCall.from_signature(model, batch).inputs(batch) if task_inputs is None else task_inputs)
         narrow_model(model, inputs[0], data.get(WIDTHS_KEY, {}))
         owners.update(owners_in(model, "model"))
         _check_takes_attributes(owners, attributes, run_dir)
 
+    def complete(_: nn.Module, setting: Setting) -> Setting:
+        return with_recorded_layers(replace(setting, inputs=inputs[0]), data)
+
     sizes = SimpleNamespace(input_shape=tuple(data["input_shape"]), outputs=data["outputs"])
     methods = configured_methods(config)
     with without_load_report(config.model):
-        training = build_training(config, methods, sizes, batch, data["task"], num_targets=1, load=load)
+        training = build_training(
+            config, methods, sizes, batch, data["task"], num_targets=1, load=load, complete=complete
+        )
     model = training.model
     if plan := selected_plan_of(shared):
         units = config.pruning.units if isinstance(config.pruning, UnitRemoval) else ("channels",)
@@ -387,6 +406,10 @@ def _restore_training(
             load_model_state(model, shared["answer"], skips=is_loss_parameter)
             load_attributes(owners, attributes, host)
     return training, calls[0]
+
+
+def _task_inputs(shared: Mapping[str, Any]) -> Example | None:
+    return restore_inputs(shared["task_inputs"]) if "task_inputs" in shared else None
 
 
 def _selected_attributes(shared: Mapping[str, Any]) -> SavedAttributes:

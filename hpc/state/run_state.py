@@ -18,6 +18,7 @@ In `shared.h5`:
 | `corrections` | what has changed in the training since the checkpoint was written; empty until a migration fills it |
 | `samples_may_differ` | whether the reading of the data has changed since then; false until a migration sets it |
 | `example_batch` | an example of the inputs, for data that need one |
+| `task_inputs` | with a task: the arguments of its first call of the model, for that example |
 | `order` | the pass over the samples, and how many of them the run has taken in it |
 | `stream` | the position in a stream |
 | `epoch_steps` | steps in an epoch, summed over the training ranks |
@@ -73,6 +74,7 @@ from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_ear
 from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
 from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
 from structlearn.hpc.methods.size_counter import SizeCounter
+from structlearn.hpc.methods.task_inputs import store_inputs
 from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_costs import RunCosts
@@ -368,6 +370,8 @@ class RunState:
             shared["sizes"] = list(self.earlier_sizes)
         if components.example_batch is not None:
             shared["example_batch"] = components.example_batch
+        if components.config.task is not None:
+            shared["task_inputs"] = store_inputs(components.training.setting.inputs)
         objects = {"task": components.task.state_dict(), "attributes": components.attributes.state_dict()}
         per_rank |= {key: value for key, value in objects.items() if value}
         shared |= {key: value for key, value in (objects | {"answer_objects": self.selected_objects}).items() if value}

@@ -62,9 +62,9 @@ def load(run_dir: str | Path, model: nn.Module | None = None, *, size: float | s
         finished = finished.without_regularizers()
         final, has_heads = finished.model, model_traits(finished.model).has_heads
         if not has_heads:
-            final = export_or_warn(final, finished.example)
+            final = export_or_warn(final, finished.inputs)
             if finished.is_pruned:
-                final = finish_export(final, finished.example, [finished.config.pruning])
+                final = finish_export(final, finished.inputs, [finished.config.pruning])
         if finished.scaler is not None and finished.config.task is None:
             rescale = rescale_by_hook if has_heads else rescale_outputs
             rescale(final, finished.scaler.std, finished.scaler.mean)
