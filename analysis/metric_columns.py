@@ -1,6 +1,7 @@
 """The columns of the metrics that runs have recorded, their directions, and the score that ranks the runs."""
 
 import json
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from structlearn.analysis.records.column_table import COLUMNS, Column, Role, yields_name
@@ -62,6 +63,20 @@ def metric_columns(runs: "pd.DataFrame") -> list[str]:
     columns = [f"{part}_{name}" for name in names for part in ("test", "valid")]
     columns += sorted(logged_modes(runs), key=lambda name: ranking is None or ranking.column != name)
     return [name for name in dict.fromkeys(columns) if name in runs and runs[name].notna().any()]
+
+
+def results_on_test_sets(runs: "pd.DataFrame", preferred: Sequence[str]) -> list[str]:
+    """Return a column for each named test set: those of the first `preferred` test score that the sets have.
+
+    Runs with a test split have none, as the score on that is their result.
+    """
+    if "test_loss" in runs and runs["test_loss"].notna().any():
+        return []
+    columns = metric_columns(runs)
+    for score in (*preferred, "test_loss"):
+        if found := [name for name in columns if name.startswith(f"{score}_on_")]:
+            return [name for name in found if name.rpartition("_on_")[0] not in found]  # nor the sets of other data
+    return []
 
 
 def higher_is_better(runs: "pd.DataFrame", column: str) -> bool:

@@ -11,7 +11,7 @@ from structlearn.analysis import formatting
 from structlearn.analysis.compare.comparable_runs import ComparableRuns
 from structlearn.analysis.grouping import is_averaged, summarize_sections, value_text
 from structlearn.analysis.metric_columns import ACCURACIES
-from structlearn.analysis.plots.drawing import draw_legend, metric_name, metric_title
+from structlearn.analysis.plots.drawing import draw_legend, metric_name, metric_title, scale_score_axis
 from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, LegendStyles, line_styles
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.plots.pareto import draw_points, draw_staircase, format_cost_axis, front
@@ -91,6 +91,7 @@ def front_figure(
                 draw_staircase(axes, best[cost], scale * best[measure], LineStyle(GREY))
             axes.set_ylabel(metric_title(measure))
             format_cost_axis(axes, axis)
+            scale_score_axis(axes, table[[measure]])
         if (table["entry"] == "").any():
             looks["other settings"] = LineStyle(GREY, "none", "o")
         draw_legend(figure, None, LegendStyles({}, list(looks.items())), cells)

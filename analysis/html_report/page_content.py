@@ -29,7 +29,13 @@ from structlearn.analysis.grouping import (
 )
 from structlearn.analysis.html_report.provenance import tool_versions
 from structlearn.analysis.load import Records
-from structlearn.analysis.metric_columns import logged_modes, metric_columns, monitored
+from structlearn.analysis.metric_columns import (
+    counterpart_on_test,
+    logged_modes,
+    metric_columns,
+    monitored,
+    results_on_test_sets,
+)
 from structlearn.analysis.paper.planned_names import name_missing_runs
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.column_table import COLUMNS
@@ -141,7 +147,12 @@ def _surplus_metrics(runs: pd.DataFrame) -> list[str]:
     columns, ranking = metric_columns(runs), monitored(runs)
     tested = [name for name in columns if name.startswith("test_")] or columns
     logged = [name for name in columns if name in logged_modes(runs)][: _MAX_METRICS + 1]
-    shown = [*tested[:_MAX_METRICS], *logged, *([ranking.column] if ranking else [])]
+    preferred = [counterpart_on_test(ranking.column)] if ranking else ["test_accuracy", "test_rmse"]
+    shown = [
+        *(results_on_test_sets(runs, preferred) or tested[:_MAX_METRICS]),
+        *logged,
+        *([ranking.column] if ranking else []),
+    ]
     return [name for name in columns if name not in shown]
 
 

@@ -10,6 +10,9 @@ from structlearn.analysis import formatting, grouping
 from structlearn.analysis.digits import format_difference, hides_difference
 
 MAX_DECIMALS: Final = 6
+_MAX_WRITTEN_OUT: Final = 1e9
+_SMALL_ERROR: Final = 0.01
+"""Below this, an error keeps two digits even where its column has too few decimals for them."""
 
 
 def least_decimals_of(runs: pd.DataFrame, score: str) -> int:
@@ -33,19 +36,29 @@ def format_means(
     """
     means, spreads = factor * summary["mean"].to_numpy(), factor * summary["std"].to_numpy()
     style = number_style(means, spreads, is_count=is_count, least_decimals=least_decimals)
+    styles = [style if is_count else _own_style(mean, style, is_error=direction == "min") for mean in means]
     cells = []
-    for mean, spread in zip(means, spreads, strict=True):
-        text = formatting.MISSING if math.isnan(mean) else format(mean, f"z{style}").replace("-", "−")
+    for mean, spread, own in zip(means, spreads, styles, strict=True):
+        text = formatting.MISSING if math.isnan(mean) else format(mean, f"z{own}")
         if math.isfinite(spread) and (spread or not is_count):
-            text += f" ± {spread:{style}}"
-        cells.append(text)
-    shown = pd.Series([float(format(mean, style).replace(",", "")) for mean in means])
+            text += f" ± {spread:{own}}"
+        cells.append(text.replace("-", "−"))
+    shown = pd.Series([float(format(mean, own).replace(",", "")) for mean, own in zip(means, styles, strict=True)])
     if rivals is not None:
         shown = shown.where(rivals.to_numpy())
     bold = []
     if direction and grouping.differs(shown.dropna()):
         bold = np.flatnonzero(shown == shown.agg(direction)).tolist()
     return cells, bold
+
+
+def _own_style(mean: float, style: str, *, is_error: bool) -> str:
+    """Return a column's format, or scientific notation for a mean that is orders of magnitude from the others."""
+    if not style.endswith("f"):
+        return style
+    has_two_digits = len(format(abs(mean), style).lstrip("0.")) >= 2
+    is_lost = is_error and 0 < mean < _SMALL_ERROR and not has_two_digits
+    return ".2e" if is_lost or abs(mean) >= _MAX_WRITTEN_OUT else style
 
 
 def format_differences(values: np.ndarray, least_decimals: int = 0) -> list[list[str]]:
@@ -69,6 +82,8 @@ def number_style(means: np.ndarray, spreads: np.ndarray, *, is_count: bool, leas
 
 def _separating_style(means: np.ndarray, spreads: np.ndarray, least_decimals: int) -> str:
     fixed = [f",.{decimals}f" for decimals in range(least_decimals, MAX_DECIMALS + 1)]
+    if _typical_size(means) >= _MAX_WRITTEN_OUT:
+        fixed = []
     for style in [*fixed, ".2e", ".3e", ".4e"]:
         if not hides_difference([format(mean, f"z{style}") for mean in means], means, spreads):
             return style
@@ -76,8 +91,11 @@ def _separating_style(means: np.ndarray, spreads: np.ndarray, least_decimals: in
 
 
 def _decimals_for(values: np.ndarray, digits: int) -> int:
+    typical = _typical_size(values)
+    return max(0, digits - 1 - math.floor(math.log10(typical))) if typical else 0
+
+
+def _typical_size(values: np.ndarray) -> float:
+    """Return the median size of the finite values other than 0; 0 if there are none."""
     sizes = np.abs(values[np.isfinite(values) & (values != 0)])
-    if not len(sizes):
-        return 0
-    typical = np.quantile(sizes, 0.5, method="lower")
-    return max(0, digits - 1 - math.floor(math.log10(typical)))
+    return float(np.quantile(sizes, 0.5, method="lower")) if len(sizes) else 0.0

@@ -16,7 +16,14 @@ from structlearn.analysis.first_training import (
     has_first_training,
     total_column,
 )
-from structlearn.analysis.metric_columns import find_column, logged_modes, metric_columns, metric_modes
+from structlearn.analysis.metric_columns import (
+    counterpart_on_test,
+    find_column,
+    logged_modes,
+    metric_columns,
+    metric_modes,
+    results_on_test_sets,
+)
 from structlearn.analysis.paper.claims import Claim, Lead, claim_value, describe_doubts, leads_of
 from structlearn.analysis.paper.column_scores import assign_scores
 from structlearn.analysis.paper.comparison import COLUMN, ROW, Comparison, group_by_cell
@@ -46,6 +53,8 @@ _HEADINGS: Final = {
     "valid_rmse": "valid RMSE",
     "test_r2": "test R²",
     "valid_r2": "valid R²",
+    "test_relative_l2": "test relative L2",
+    "valid_relative_l2": "valid relative L2",
 }
 
 
@@ -184,7 +193,7 @@ def _describe_columns(
         reached = " or ".join(dict.fromkeys(f"a {name_scores([goal.score])} of {goal.text}" for goal in goals.values()))
         sentences.append(Note.legend(f"Costs to a goal are counted until the first evaluation with {reached}."))
     runs = comparison.finished
-    if any(score in _LOSSES for score in scores):
+    if any(map(_is_loss, scores)):
         sentences.append(note_loss(group_by_cell(runs)))
     sentences += [Note.legend(column.meaning) for column in map(partial(find_column, runs), scores) if column]
     sentences += _describe_rank_epochs(runs, scores)
@@ -353,16 +362,23 @@ def _check_scores(comparison: Comparison, scores: list[str]) -> list[str]:
         if score not in known:
             error = unknown_value_error("--score", score, [name for name in usual if name in known], known)
             raise OptionError(f"{error}{advise_on_absent_score(comparison.loaded, runs, score)}")
-    if not scores and not any(task.tested in known for task in comparison.tasks.values()):
+    results = (score for block in comparison.tasks for score in _result_scores(comparison, block))
+    if not scores and not any(score in known for score in results):
         raise OptionError(f"--score: the runs have no validation or test score; give one of {', '.join(known)}")
     return scores
 
 
-def _default_scores(comparison: Comparison, block: str, placed: Sequence[PlacedValues]) -> list[str]:
+def _result_scores(comparison: Comparison, block: str) -> list[str]:
+    """Return the score on a column's test split, or else that on each named test set, or else the validation's."""
     task = comparison.tasks[block]
-    scores = [task.tested]
-    if task.score_name == "loss" and "test_rmse" in metric_columns(task.runs) and not comparison.options.metric:
-        scores = ["test_rmse"]
+    errors = ["test_rmse"] if task.score_name == "loss" and not comparison.options.metric else []
+    if errors and "test_rmse" in metric_columns(task.runs):
+        return errors
+    return results_on_test_sets(task.runs, [*errors, counterpart_on_test(task.chosen_by)]) or [task.tested]
+
+
+def _default_scores(comparison: Comparison, block: str, placed: Sequence[PlacedValues]) -> list[str]:
+    scores = _result_scores(comparison, block)
     if len(comparison.tasks) == 1 and grouping.differs(comparison.finished["parameters"]):
         scores.append("parameters")
     if len(comparison.tasks) == 1 and has_first_training(comparison.finished):
@@ -382,6 +398,10 @@ def _known_scores(comparison: Comparison) -> list[str]:
     return [str(name) for name in comparison.finished.select_dtypes("number").dropna(axis="columns", how="all")]
 
 
+def _is_loss(score: str) -> bool:
+    return score.partition("_on_")[0] in _LOSSES
+
+
 def score_direction(runs: pd.DataFrame, score: str) -> str:
     """Return whether the `min` or the `max` of a score is best; empty if that is unknown."""
     column = find_column(runs, score)
@@ -389,7 +409,7 @@ def score_direction(runs: pd.DataFrame, score: str) -> str:
         return column.direction
     if score in logged_modes(runs):
         return logged_modes(runs)[score]
-    if score in _LOSSES and len(set(grouping.loss_identities(runs))) > 1:
+    if _is_loss(score) and len(set(grouping.loss_identities(runs))) > 1:
         return ""
     return column.direction if column else metric_modes(runs).get(score.partition("_")[2], "")
 
@@ -412,6 +432,9 @@ def heading_and_factor(comparison: Comparison, block: str, score: str, values: "
     headings = _HEADINGS | loss_headings(comparison.tasks[block].runs)
     if score in headings:
         return headings[score], 1
+    own, _, data = score.partition("_on_")
+    if own in headings and score in comparison.names.evaluated:
+        return f"{headings[own]} on {data}", 1
     column = find_column(comparison.runs, score)
     if column:
         return heading_with_unit(column, values)

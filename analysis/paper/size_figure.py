@@ -58,6 +58,7 @@ def build_size_figure(
             for entry, rows in table.groupby("entry"):
                 _draw_variant(axes, rows, size, task.tested, styles[str(entry)], is_ladder=comparison.is_ladder)
             format_cost_axis(axes, heading)
+            drawing.scale_score_axis(axes, table[[task.tested]])
             axes.set_ylabel(drawing.escape_math(drawing.metric_title(task.tested)))
             set_panel_title(axes, label)
         legend = [(entry, style) for entry, style in styles.items() if (numbers[VARIANT] == entry).any()]

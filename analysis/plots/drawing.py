@@ -1,5 +1,6 @@
 """Drawing helpers that figures share: curves, epoch axes, legends and labels."""
 
+import re
 import textwrap
 from collections.abc import Sequence
 from dataclasses import replace
@@ -38,7 +39,9 @@ METRIC_TITLES = LOSS_TITLES | _TASK_LOSS_TITLES | ACCURACY_TITLES | _RANK_TITLES
 METRIC_TITLES["parameters"] = "parameters"
 EXPLODING = ("loss", "loss_max", "gradient_norm")
 """How the names of values end that may grow by orders of magnitude."""
-_SPELLINGS = {"rmse": "RMSE", "r2": "R²"}
+_ERROR = re.compile(r"(?<![a-z])(rel(ative)?_?(l[12]|err(or)?)|n?r?mse|mae|mape)$", re.IGNORECASE)
+"""How the names of a regression's errors end, which may fall by orders of magnitude."""
+_SPELLINGS = {"rmse": "RMSE", "r2": "R²", "relative_l2": "relative L2"}
 _LOG_SCALE_RATIO = 15  # a loss that spans more than this factor is shown on a logarithmic scale
 _MAX_OVERFLOW_MARKS = 20
 CHARS_PER_INCH = 16
@@ -51,7 +54,9 @@ def metric_title(measure: str) -> str:
     """Return the title of a column of scores: "validation f1" for `valid_f1`. A logged name stays as it is."""
     part, _, name = measure.partition("_")
     split = {"valid": "validation", "test": "test"}.get(part) if name else None
-    return METRIC_TITLES.get(measure) or (f"{split} {_SPELLINGS.get(name, name)}" if split else measure)
+    own, on, data = name.partition("_on_")
+    title = f"{split} {_SPELLINGS.get(own, own)}{on.replace('_', ' ')}{data}" if split else measure
+    return METRIC_TITLES.get(measure) or title
 
 
 def metric_name(measure: str, *, capital: bool = False) -> str:
@@ -139,16 +144,29 @@ def draw_curve_collection(axes: "Axes", metric: str, lines: Sequence[tuple[Curve
 
 
 def needs_log_scale(scores: pd.DataFrame) -> bool:
-    """Return whether columns that share a y axis are positive losses or norms with a wide range, or distances."""
+    """Return whether the columns of one y axis are positive losses, errors or norms with a wide range, or distances."""
     if scores.columns[0] == CONSENSUS_DISTANCE:
         return bool(_finite_values(scores).size)
-    values, is_loss = _finite_values(scores), str(scores.columns[0]).endswith((*EXPLODING, "perplexity"))
+    values, name = _finite_values(scores), str(scores.columns[0]).partition("_on_")[0]
+    is_loss = name.endswith((*EXPLODING, "perplexity")) or _ERROR.search(name)
     return bool(is_loss and values.size and values.min() > 0 and values.max() / values.min() > _LOG_SCALE_RATIO)
 
 
 def _finite_values(scores: pd.DataFrame) -> np.ndarray:
     values = scores.to_numpy(dtype="float64")
     return np.extract(np.isfinite(values), values)
+
+
+def scale_score_axis(axes: "Axes", scores: pd.DataFrame) -> None:
+    """Make the y axis logarithmic if the scores on it need that."""
+    if needs_log_scale(scores):
+        values = _finite_values(scores)
+        axes.set_yscale("log")
+        axes.yaxis.set_major_locator(
+            LogLocator(subs=(1, 3) if values.max() < 1000 * values.min() else (1,), numticks=7)
+        )
+        axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}".replace("-", "−")))
+        axes.yaxis.set_minor_formatter(NullFormatter())
 
 
 def format_epoch_axes(axes: "Axes", epochs: pd.DataFrame, metrics: list[str]) -> None:
@@ -160,15 +178,7 @@ def format_epoch_axes(axes: "Axes", epochs: pd.DataFrame, metrics: list[str]) ->
     )
     # From the first epoch to the last, with a little room; a single epoch stands in the middle.
     axes.set_xlim(1 - 0.04 * last if last > 1 else 0, last + 0.04 * last if last > 1 else 2)
-    shown = with_peaks(epochs, metrics)
-    if needs_log_scale(shown):
-        values = _finite_values(shown)
-        axes.set_yscale("log")
-        axes.yaxis.set_major_locator(
-            LogLocator(subs=(1, 3) if values.max() < 1000 * values.min() else (1,), numticks=7)
-        )
-        axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
-        axes.yaxis.set_minor_formatter(NullFormatter())
+    scale_score_axis(axes, with_peaks(epochs, metrics))
     if metrics == ["parameters"]:
         axes.set_ylim(bottom=0)
         axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: abbreviate_number(value)))

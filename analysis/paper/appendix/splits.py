@@ -37,7 +37,10 @@ def _describe_sizes(sizes: Sequence[Mapping[str, int | None]]) -> str:
         text = f"{_describe_counts([size[split] for size in sizes])} for {purpose}"
         scored = [size[f"{split}_scored"] for size in sizes if f"{split}_scored" in size]
         parts.append(f"{text} ({_describe_counts(scored)} of them are scored during training)" if scored else text)
-    return f"{parts[0]}, {parts[1]} and {parts[2]}"
+    if sets := list(dict.fromkeys(key for size in sizes for key in size if key.startswith("test/"))):
+        counts = {key.removeprefix("test/"): _describe_counts([size.get(key) for size in sizes]) for key in sets}
+        parts[2:] = [f"{count} for the test on {name}" for name, count in counts.items()]
+    return f"{', '.join(parts[:-1])} and {parts[-1]}"
 
 
 def _describe_counts(counts: Sequence[int | None]) -> str:

@@ -61,7 +61,7 @@ def find_work_doubts(
     return [
         *_compare_totals(runs, counts, is_capped),
         *_compare_batches(runs, per_step),
-        *_compare_models(runs, counts, is_size_known=rows_name_size or bool(is_pruned)),
+        *_compare_models(runs, counts, rows_name_size=rows_name_size, is_pruned=bool(is_pruned)),
         *favor_larger(ranks, _by_row(runs, runs["world_size"])),
     ]
 
@@ -160,13 +160,16 @@ def _compare_batches(runs: pd.DataFrame, per_step: pd.DataFrame) -> list[Doubt]:
     return favor_larger(_unequal(topic, "{leaders} had batches {factor} as large as those of {others}", measures), work)
 
 
-def _compare_models(runs: pd.DataFrame, counts: pd.DataFrame, *, is_size_known: bool) -> list[Doubt]:
+def _compare_models(runs: pd.DataFrame, counts: pd.DataFrame, *, rows_name_size: bool, is_pruned: bool) -> list[Doubt]:
     """Compare the FLOPs for a token or a sample, or else the parameters. A script may count its FLOPs in a step."""
     unit = next((cost for cost in ("tokens", "samples") if _is_known(runs, counts[cost])), "steps")
-    work, what = counts["compute"] / counts[unit], f"FLOPs per {unit.removesuffix('s')}"
+    work, what = counts["compute"] / counts[unit], f"training FLOPs per {unit.removesuffix('s')}"
+    is_table_column = unit == "samples" and not is_pruned and not is_script(runs).any()
+    if is_table_column and _is_known(runs, work) and _is_known(runs, runs["flops"]):
+        work, what = runs["flops"].astype("float64"), "FLOPs per sample"  # of a forward pass, as in the table
     # The FLOPs of sequences with different lengths depend on those that they were measured with.
     if not _is_known(runs, work) or (counts["tokens"] % counts["samples"] > 0)[~is_script(runs)].any():
         work, what = runs["parameters"].astype("float64"), "parameters"
-    measures = ["steps", "samples", "tokens", *([] if is_size_known else [SCORE_WITHOUT_SIZE])]
+    measures = ["steps", "samples", "tokens", *([] if rows_name_size or is_pruned else [SCORE_WITHOUT_SIZE])]
     doubt = _unequal(f"The models' {what}", f"{{leaders}} used {{factor}} as many {what} as {{others}}", measures)
     return favor_larger(replace(doubt, is_expected=True), _by_row(runs, work))

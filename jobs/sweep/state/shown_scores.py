@@ -57,4 +57,5 @@ def judged_test_metric(state: RunStatus) -> str:
     """
     validated = state.monitor or next(reversed(list(state.latest)), "")
     name = f"test_{validated.removeprefix('valid_')}"
-    return next((each for each in (name, "test_accuracy") if state.metrics.get(each) is not None), "")
+    on_sets = (each for each in state.metrics if each.startswith(f"{name}_on_"))
+    return next((each for each in (name, "test_accuracy", *on_sets) if state.metrics.get(each) is not None), "")

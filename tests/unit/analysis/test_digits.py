@@ -8,6 +8,7 @@ import pytest
 
 from structlearn.analysis.formatting import format_frame
 from structlearn.analysis.paper.number_cells import format_differences, format_means
+from structlearn.analysis.plots.drawing import needs_log_scale
 from structlearn.analysis.setting_labels import SettingLabels
 
 NAN = math.nan
@@ -24,6 +25,9 @@ NAN = math.nan
         ([3.276, 3.284], [NAN, 0.03], ["3.28", "3.28 ± 0.03"], []),
         ([12345.1, 12345.4, NAN], NAN, ["12,345.1", "12,345.4", "–"], [0]),
         ([1.231e-7, 1.234e-7], NAN, ["1.231e−07", "1.234e−07"], [0]),
+        ([2.78e-24, 5e-24], 6.08e-25, ["2.78e−24 ± 6.08e−25", "5.00e−24 ± 6.08e−25"], [0]),
+        ([1.234e20, 5e20], 2e18, ["1.23e+20 ± 2.00e+18", "5.00e+20 ± 2.00e+18"], [0]),
+        ([3e-7, 0.0213, 0.3, 4e19], NAN, ["3.00e−07", "0.0213", "0.3000", "4.00e+19"], [0]),
         ([-1e-4, 1, 2], NAN, ["0.00", "1.00", "2.00"], [0]),
         ([math.inf, 1, 2], NAN, ["inf", "1.00", "2.00"], [1]),
     ],
@@ -31,6 +35,20 @@ NAN = math.nan
 def test_means_get_digits_until_they_differ_unless_the_seeds_differ_more(means, spreads, cells, bold) -> None:
     summary = pd.DataFrame({"mean": means, "std": spreads})
     assert format_means(summary, 1, "min", is_count=False) == (cells, bold)
+
+
+@pytest.mark.parametrize(
+    ("score", "least", "is_log"),
+    [
+        ("valid_relative_l2", 0.003, True),
+        ("test_rel_l2_on_fine", 0.003, True),
+        ("valid_rmse", 0.003, True),
+        ("valid_relative_l2", 0.2, False),
+        ("valid_r2", 0.003, False),
+    ],
+)
+def test_errors_that_span_decades_get_a_logarithmic_axis(score, least, is_log) -> None:
+    assert needs_log_scale(pd.DataFrame({score: [0.9, least]})) == is_log
 
 
 def test_noisy_rows_do_not_hide_the_difference_of_two_steady_ones() -> None:

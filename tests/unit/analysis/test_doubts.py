@@ -94,6 +94,18 @@ def script(folder, config, scores, *, variant="", batch=0):
         (run_dir / "variant.json").write_text(json.dumps({"name": variant, "position": int(variant == "New")}))
 
 
+def test_a_warning_gives_the_flops_of_the_table(tmp_path, write_run, config_of, columns_of) -> None:
+    for speed, variant in enumerate(("Old", "New"), 1):
+        columns = columns_of(5, 0, 0.4 * speed, 1)
+        columns["epochs"]["flops"] = np.full(5, 402.0 * speed)
+        file = write_run(tmp_path / variant, world=1, config=config_of(), columns=columns)
+        file.with_name("variant.json").write_text(json.dumps({"name": variant, "position": speed}))
+    notes = build_table(load_comparison(tmp_path), ()).notes
+    (text,) = [text for text in texts_for(Place.TERMINAL, notes) if "FLOPs per sample" in text]
+    assert "402" in text
+    assert "804" in text
+
+
 @pytest.mark.parametrize(("at_edge", "baseline"), [("Old", "Old"), ("Old", "New"), ("New", "Old")])
 def test_captions_name_an_edge_only_if_it_favors_the_leader(records, at_edge, baseline) -> None:
     cells = [cell(variant, 3, edge_facts=[EDGE] * (variant == at_edge)) for variant in ("Old", "New")]
