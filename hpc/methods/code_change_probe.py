@@ -134,6 +134,7 @@ def _outputs_anywhere(model: nn.Module, batch: Batch) -> Tensor:
     """Return some outputs. Long sequences go to the GPU, if it gives the host's outputs for short ones.
 
     It does not if the model draws random numbers, or takes a 16-bit kernel there. A probe must hold on any machine.
+    Rotary frequencies that differ in their last bit changed that of a small Mistral by 1e-5, at 16,384 tokens.
     """
     host, device = torch.device("cpu"), current_device()
     if device != host and has_long_sequences(batch):
@@ -166,7 +167,7 @@ def _evenly_spaced(vectors: list[Tensor]) -> Tensor:
     """Return a few entries of the joined vectors in float64, without a copy of them all."""
     step, start, kept = math.ceil(sum(map(len, vectors)) / _MAX_OUTPUTS), 0, []
     for vector in vectors:
-        kept.append(vector[start::step].double())
+        kept.append(vector[start::step].real.double())
         start = (start - len(vector)) % step
     return torch.cat(kept)
 

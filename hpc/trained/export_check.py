@@ -1,11 +1,11 @@
 """Write an export, load it again, and compare its outputs with the model's, also for inputs of other sizes."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from structlearn.folding.output_equivalence import ReferenceOutputs
+from structlearn.folding.output_equivalence import ReferenceOutputs, take_samples
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.trained.export_formats import EXPORT_FORMATS, ExportableModel, RunFile, export_context
 from structlearn.hpc.trained.export_inputs import DynamicAxes, doubled, nearby, resize_inputs, single
@@ -94,20 +94,30 @@ def _check_other_sizes(network: ExportableModel, run: RunFile) -> list[str]:
 def _other_sizes(network: ExportableModel) -> Iterator[tuple[ReferenceOutputs, bool]]:
     """Yield the model's outputs for other sizes that it takes, and whether each has another length, of more than 1."""
     axes, signature = network.axes, network.signature
-    inputs = tuple(iter_tensors(network.reference.inputs))  # a single tensor would be replaced by a random one
+    inputs = tuple(iter_tensors(network.reference.inputs))
     pairs = zip(inputs, iter_tensors(network.example), strict=True)  # the reference has another number of samples
     batch = frozenset((0, len(tensor)) for tensor, first in pairs if first.dim() and (0, len(first)) in axes.batch)
-    lengths = axes.lengths
+    lengths, call = axes.lengths, signature or (lambda model, given: model(*given))
     trials = [(lengths, nearby, True), (lengths, doubled, True), (lengths, single, False), (batch, single, False)]
+    samples: dict[Callable[[int], int], int] = {}
+    if network.reference.in_turn:  # no pass has more tokens than the reference's
+        trials.append((lengths, _longer_by_half, True))
+        samples = {doubled: 1, _longer_by_half: 2}
     for chosen, new_size, is_length in trials:
         if not chosen:
             continue
         try:
             resized = resize_inputs(inputs, chosen, new_size)
-            reference = ReferenceOutputs(network.model, resized, signature or (lambda model, given: model(*given)))
+            if new_size in samples:
+                resized = take_samples(resized, slice(samples[new_size]))
+            reference = network.reference.for_inputs(network.model, resized, call)
         except Exception:  # noqa: BLE001, S112 - the model itself does not take this size
             continue
         yield reference, is_length
+
+
+def _longer_by_half(size: int) -> int:
+    return size + size // 2
 
 
 def root_cause(error: BaseException) -> str:

@@ -4,13 +4,14 @@ import copy
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import reduce
 from itertools import chain
 from typing import Any, Final, Self
 
 import torch
 from torch import Tensor, nn
 
-from structlearn.tasks.batch_tree import iter_tensors
+from structlearn.tasks.batch_tree import iter_tensors, map_tensors
 from structlearn.torch_utils.restore_state import seed_generators, use_buffer_copies
 
 NUM_TEST_SAMPLES: Final = 6
@@ -24,8 +25,11 @@ _PERTURBATION: Final = 1e-5
 """Relative change of the inputs that shows how much a model amplifies rounding."""
 _PIECE: Final = 1 << 17
 """Outputs that are compared at a time, in float64. A language model has hundreds of millions."""
-_SHORT_LENGTH: Final = 19
-"""Tokens of the sequences that are compared together, if the long ones are taken in turn."""
+_LONG_SAMPLES_AT_ONCE: Final = 3
+"""A training step on a single sequence holds as many tensors of the size of its logits."""
+_MANY_CLASSES: Final = 1024
+_CLASS_STRIDE: Final = 17
+"""Of at least `_MANY_CLASSES`, only every so many are compared for long sequences that are run together."""
 
 
 def is_unmodified(module: nn.Module) -> bool:
@@ -40,11 +44,13 @@ class ReferenceOutputs:
         model: The model, in evaluation mode. It is not changed, nor is torch's random state.
         example: A batch that it takes. In place of a tensor, random ones like it are used where the model takes them.
         call: Calls a model with a batch.
-        in_turn: The example is a tensor of long sequences. If the model takes a single one, only the outputs of the
-            first test sample are kept, and :meth:`error_on_all` takes the others in turn.
+        in_turn: The example has long sequences. If the model allows it, only a few are then run together, and of a
+            large vocabulary only some logits are kept at each position. :meth:`error_on_all` also compares all outputs
+            of each test sample, one at a time.
 
     Attributes:
         inputs: The test inputs.
+        in_turn: Whether the samples are taken in turn.
         is_random: Whether the model draws random numbers even in evaluation mode.
         tolerance: The largest result of :meth:`error` that rounding explains, for this model's types and sensitivity.
     """
@@ -57,10 +63,15 @@ class ReferenceOutputs:
         *,
         in_turn: bool = False,
     ) -> None:
-        self._call, self._example = call, example
-        self._other_inputs: list[Tensor] = []
-        inputs, outputs = (in_turn and self._find_first_sample(model)) or self._find_test_inputs(model, example)
-        self._expect(inputs, outputs)
+        self._call, self.in_turn = call, in_turn
+        try:
+            self._samples, outputs = self._find_test_inputs(model, example)
+        except Exception:
+            if not in_turn:
+                raise
+            self.in_turn = False  # as for a model that takes its samples in pairs
+            self._samples, outputs = self._find_test_inputs(model, example)
+        self._expect(self._together(self._samples), outputs)
         types = {each.dtype for each in (*model.parameters(), *outputs)} & {torch.float16, torch.bfloat16}
         del outputs  # before the next pass makes as many
         self.is_random = self.error(self._compute_outputs(model, self.inputs, seed=1)) > TOLERANCE
@@ -74,28 +85,31 @@ class ReferenceOutputs:
                 self.tolerance = max(self.tolerance, 4 * amplified)
 
     def _expect(self, inputs: Any, outputs: list[Tensor]) -> None:
-        self.inputs = inputs
-        self._expected = [each.to("cpu", copy=True) for each in outputs]
+        self.inputs, self._shapes = inputs, [each.shape for each in outputs]
+        self._expected = [self._compared(each).to("cpu", copy=True) for each in outputs]
         self._scales = [_error_scales(each) for each in self._expected]
 
-    def _find_first_sample(self, model: nn.Module) -> tuple[Tensor, list[Tensor]] | None:
-        """Return the first random sample with its outputs, and keep the other inputs; None if that does not work."""
-        batch = next(_random_batches(model, self._example))
-        with suppress(Exception):  # a model may take only some values or batch sizes
-            outputs = self._compute_outputs(model, batch[:1])
-            if not any(each.isnan().any() for each in outputs):
-                self._other_inputs = [batch[:, :_SHORT_LENGTH].contiguous(), *batch[1:].split(1)]
-                return batch[:1], outputs
-        return None
+    def _together(self, samples: Any) -> Any:
+        return take_samples(samples, slice(_LONG_SAMPLES_AT_ONCE)) if self.in_turn else samples
+
+    def _compared(self, output: Tensor) -> Tensor:
+        has_many_classes = output.dim() > 2 and output.shape[-1] >= _MANY_CLASSES
+        return output[..., ::_CLASS_STRIDE] if self.in_turn and has_many_classes else output
 
     def _find_test_inputs(self, model: nn.Module, example: Any) -> tuple[Any, list[Tensor]]:
-        """Return the first random batch whose outputs are finite, with these; otherwise the example, with its own."""
+        """Return the first random batch whose outputs are finite, or else the example; and those of its first pass."""
         for inputs in _random_batches(model, example) if isinstance(example, Tensor) else ():
             with suppress(Exception):  # a model may take only some values or batch sizes
-                outputs = self._compute_outputs(model, inputs)
-                if not any(each.isnan().any() for each in outputs):
+                outputs = self._compute_outputs(model, self._together(inputs))
+                if not any(self._compared(each).isnan().any() for each in outputs):
                     return inputs, outputs
-        return example, self._compute_outputs(model, example)
+        return example, self._compute_outputs(model, self._together(example))
+
+    def for_inputs(self, original: nn.Module, inputs: Any, call: Callable[[nn.Module, Any], Any] | None = None) -> Self:
+        """Return a reference with a model's outputs for other inputs, which `call` may pass in another way."""
+        other = copy.copy(self)
+        other._expect(inputs, self._compute_outputs(original, inputs, call=call))  # noqa: SLF001 - of this class
+        return other
 
     def rescale(self, scale: Tensor, shift: Tensor) -> None:
         """Expect `scale * output + shift` from now on."""
@@ -108,10 +122,10 @@ class ReferenceOutputs:
 
     def error(self, outputs: Sequence[Tensor]) -> float:
         """Return the largest difference from the expected outputs, relative to the largest of these."""
-        if [each.shape for each in outputs] != [each.shape for each in self._expected]:
+        if [each.shape for each in outputs] != self._shapes:
             return math.inf
         largest = 0.0
-        pieces = map(_pieces, outputs, self._expected, self._scales, strict=True)
+        pieces = map(_pieces, map(self._compared, outputs), self._expected, self._scales, strict=True)
         for found, expected, scale in chain.from_iterable(pieces):
             last_digits = 16 * torch.finfo(torch.float32).eps  # matter where a shift is far larger than the scale
             same = torch.isclose(found, expected, rtol=last_digits, atol=0, equal_nan=True)
@@ -122,31 +136,36 @@ class ReferenceOutputs:
     def error_on_all(self, original: nn.Module, run: Callable[[Self], Sequence[Tensor]]) -> float:
         """Return the :meth:`error` of all test samples.
 
-        Samples in turn never lead to a refusal, since a file may take only one length or several samples. If they fail,
-        all are compared at once, from then on.
+        A single sample never leads to a refusal, since a file may take only several. If one fails, all are compared
+        at once, from then on.
 
         Args:
             original: The model, which gives the expected outputs that were not kept.
             run: Returns the other form's outputs for the inputs of a reference.
         """
-        if self._other_inputs:
-            with suppress(Exception):  # a forward pass may raise any error
-                errors = [self._error_on(inputs, original, run) for inputs in self._other_inputs]
-                if (largest := max(self.error(run(self)), *errors)) <= self.tolerance:
-                    return largest
-            self._other_inputs = []
-            self._expect(*self._find_test_inputs(original, self._example))
-        return self.error(run(self))
+        together = self.error(run(self))
+        if not self.in_turn or together > self.tolerance:
+            return together
+        whole = copy.copy(self)
+        whole.in_turn = False
 
-    def _error_on(self, inputs: Tensor, original: nn.Module, run: Callable[[Self], Sequence[Tensor]]) -> float:
-        other = copy.copy(self)
-        other._expect(inputs, self._compute_outputs(original, inputs))  # noqa: SLF001 - of this class
-        return other.error(run(other))
+        def error_on(inputs: Any) -> float:
+            reference = whole.for_inputs(original, inputs)
+            return reference.error(run(reference))
+
+        with suppress(Exception):  # a forward pass may raise any error
+            numbers = range(_count_samples(self._samples))
+            alone = max(error_on(take_samples(self._samples, slice(number, number + 1))) for number in numbers)
+            if alone <= self.tolerance:
+                return max(together, alone)
+        self.in_turn = False
+        self._expect(self._samples, self._compute_outputs(original, self._samples))
+        return self.error(run(self))
 
     def matches(self, model: nn.Module, tolerance: float | None = None, *, original: nn.Module | None = None) -> bool:
         """Return whether a model runs and gives the expected outputs, by default within :attr:`tolerance`.
 
-        With `original`, as :meth:`error_on_all` takes it, the samples whose outputs were not kept count too.
+        With `original`, as :meth:`error_on_all` takes it, the outputs that were not kept count too.
         """
 
         def run(reference: Self) -> list[Tensor]:
@@ -169,6 +188,17 @@ class ReferenceOutputs:
         return [tensor for tensor in iter_tensors(outputs) if tensor.numel()]
 
 
+def take_samples[T](inputs: T, chosen: slice) -> T:
+    """Return some samples of a batch. A tensor of another length than the first one is left whole."""
+    count = _count_samples(inputs)
+    taken: T = map_tensors(lambda each: each[chosen] if each.shape[:1] == (count,) else each, inputs)
+    return taken
+
+
+def _count_samples(inputs: Any) -> int:
+    return next(len(each) for each in iter_tensors(inputs) if each.dim())
+
+
 def _pieces(*tensors: Tensor) -> Iterator[list[Tensor]]:
     """Yield the same few entries of each tensor in float64. The others broadcast to the shape of the first."""
     flat = [each.expand(tensors[0].shape).reshape(-1) for each in tensors]
@@ -178,7 +208,8 @@ def _pieces(*tensors: Tensor) -> Iterator[list[Tensor]]:
 
 def _error_scales(outputs: Tensor) -> Tensor:
     """Return the size that differences are relative to: the largest output, but masked logits only for themselves."""
-    largest = torch.stack([piece.abs().nan_to_num(0, 0, 0).max() for (piece,) in _pieces(outputs)]).max()
+    # A list of small tensors would keep the heap from reusing the memory of the pieces between them.
+    largest = reduce(torch.maximum, (piece.abs().nan_to_num(0, 0, 0).max() for (piece,) in _pieces(outputs)))
     if largest < _MASK_SIZE:
         return largest
     sizes = _to_cpu_double(outputs).abs().nan_to_num(0, 0, 0)

@@ -13,7 +13,8 @@ from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
-from structlearn.hpc.trained import export_formats, export_model, export_weights
+from structlearn.hpc.trained import export_check, export_formats, export_model, export_weights
+from structlearn.hpc.trained.export_inputs import DynamicAxes
 from structlearn.jobs.commands.evaluate import evaluate_command
 from structlearn.jobs.commands.export import export_command
 from structlearn.tasks.batch_tree import iter_tensors
@@ -56,7 +57,7 @@ def test_evaluate_builds_no_export_and_a_wrong_late_position_is_not_exported(tmp
     assert json.loads((run / "inference.json").read_text())["ms"] > 0
 
 
-def test_a_program_is_compared_on_one_long_sample_at_a_time(tmp_path, monkeypatch):
+def test_a_program_is_compared_on_few_long_samples_at_a_time(tmp_path, monkeypatch):
     run, shapes = train(tmp_path, {"name": "llama", "embedding": 16, "layers": 1, "heads": 2}), []
     outputs_of = ReferenceOutputs.outputs_of
 
@@ -66,21 +67,66 @@ def test_a_program_is_compared_on_one_long_sample_at_a_time(tmp_path, monkeypatc
 
     monkeypatch.setattr(ReferenceOutputs, "outputs_of", watched)
     export_model.export_run(run, "pt2", tmp_path / "model.pt2")
-    assert set(shapes) == {(6, 19), (1, 256), (1, 255), (1, 512), (1, 1)}
+    assert set(shapes) == {(3, 256), (1, 256), (3, 255), (2, 384), (1, 512), (3, 1)}
 
 
-def test_samples_in_turn_show_each_wrong_one_and_refuse_nothing_else():
-    model, example = torch.nn.Embedding(10_000, 2), torch.zeros(2, 300).long()
-    tokens = ReferenceOutputs(model, example).inputs
+def check_file(monkeypatch, change, *, as_tree=False):
+    """Return the notes on a file that gives `change(tokens, logits)` of a model with a large vocabulary."""
+    model, tokens = torch.nn.Embedding(5000, 1100), torch.arange(900).view(3, 300)
 
-    def error(change):
-        reference = ReferenceOutputs(model, example, in_turn=True)
-        return reference.error_on_all(model, lambda each: [change(each.inputs, *each.outputs_of(model))])
+    def call(network, inputs):
+        return network(*iter_tensors(inputs))
 
-    for sample in tokens:
-        assert error(lambda inputs, outputs, late=sample[-1]: outputs + (inputs == late)[..., None]) > 0.1
-    assert error(lambda _, outputs: outputs.flip(0)) > 0.1
-    assert error(lambda _, outputs: outputs.view(6, 300, 2)) == 0
+    def run(reference):
+        return [change(*iter_tensors(reference.inputs), *reference.outputs_of(model, call))]
+
+    file = export_formats.ExportFormat(lambda *_: "", lambda *_: (run, []))
+    monkeypatch.setitem(export_formats.EXPORT_FORMATS, "pt2", file)
+    reference = ReferenceOutputs(model, (tokens,) if as_tree else tokens, call, in_turn=True)
+    axes = DynamicAxes(frozenset({(0, 2)}), frozenset({(1, 300)}))
+    network = export_formats.ExportableModel(model, tokens[:2], {}, (), {}, reference, is_plain=True, axes=axes)
+    return export_check.write_most_dynamic(network, "pt2", None).notes
+
+
+@pytest.mark.parametrize("as_tree", [False, True])
+def test_a_file_that_mixes_samples_at_late_positions_is_refused(monkeypatch, as_tree):
+    def mix(_, logits):
+        return torch.cat([logits[:, :299], logits[:, 299:].roll(1, 0)], 1)
+
+    assert check_file(monkeypatch, lambda _, logits: logits, as_tree=as_tree) == []
+    with pytest.raises(RunError, match="gives other outputs"):
+        check_file(monkeypatch, mix, as_tree=as_tree)
+
+
+@pytest.mark.parametrize("length", [299, 450])
+def test_a_file_that_mixes_samples_of_another_length_takes_only_its_own(monkeypatch, length):
+    (note,) = check_file(monkeypatch, lambda tokens, logits: logits.flip(0) if tokens.shape[1] == length else logits)
+    assert "takes only inputs of the sizes" in note
+
+
+def test_one_wrong_logit_of_the_last_test_sample_is_refused(monkeypatch):
+    last = ReferenceOutputs(torch.nn.Embedding(5000, 1), torch.zeros(2, 300).long()).inputs[-1]
+
+    def change(tokens, logits):
+        logits[(tokens == last).all(1), -1, 1] += 1
+        return logits
+
+    with pytest.raises(RunError, match="gives other outputs"):
+        check_file(monkeypatch, change)
+
+
+def test_a_file_that_takes_no_single_sample_gets_a_note(monkeypatch):
+    (note,) = check_file(monkeypatch, lambda _, logits: logits.squeeze(0))
+    assert "(1, 300)" in note
+
+
+def test_a_model_that_takes_pairs_is_compared_on_all_samples_at_once():
+    model = torch.nn.Embedding(9, 2)
+    reference = ReferenceOutputs(
+        model, torch.zeros(3, 300).long(), lambda net, x: net(x.view(-1, 2, 300)), in_turn=True
+    )
+    assert reference.inputs.shape == (6, 300)
+    assert reference.matches(model, original=model)
 
 
 def test_a_folder_with_a_wrong_attention_window_is_not_written(tmp_path, monkeypatch):
