@@ -1,7 +1,8 @@
 """Find out whether the outputs beside a custom loss are predictions that can be scored, and of what."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final
 
 import torch
@@ -12,6 +13,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.custom_loss import CustomLoss
+from structlearn.hpc.task.final_activation import ends_in_probabilities
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
 from structlearn.hpc.task.plain_loss import LossFacts
 from structlearn.hpc.task.supervised import SupervisedTask
@@ -32,7 +34,9 @@ _MIN_VALUES: Final = 8
 """Fewer logits may well all lie between 0 and 1."""
 
 
-def find_output_meaning(config: Config, task: SupervisedTask, loss: CustomLoss, output: Any, targets: Any) -> LossFacts:
+def find_output_meaning(
+    config: Config, task: SupervisedTask, loss: CustomLoss, output: Any, targets: Any, forward: Callable[[], Any]
+) -> LossFacts:
     """Return how outputs are scored: as one of torch's losses takes them, or else as the task of the data.
 
     Args:
@@ -41,11 +45,18 @@ def find_output_meaning(config: Config, task: SupervisedTask, loss: CustomLoss, 
         loss: the custom loss.
         output: what the model returns for a batch.
         targets: those of that batch.
+        forward: returns that output again.
     """
     if isinstance(output, Tensor) and isinstance(targets, Tensor):
         is_regression = task.kind == "regression" and not _is_task_guessed(config, task)
         if facts := _facts_of_torch_loss(loss, output, targets, is_regression=is_regression):
             return facts
+    facts = _facts_of_task(config, task, loss, output, targets)
+    return replace(facts, are_probabilities=facts.scored_as != "regression" and ends_in_probabilities(output, forward))
+
+
+def _facts_of_task(config: Config, task: SupervisedTask, loss: CustomLoss, output: Any, targets: Any) -> LossFacts:
+    """Return the facts of outputs that are scored as the task of the data, if that is declared or certain."""
     width = _fitting_width(task, output, targets)
     if not width or (task.target_kind.has_classes and width < max(2, task.outputs)):
         return LossFacts()
@@ -63,13 +74,13 @@ def find_output_meaning(config: Config, task: SupervisedTask, loss: CustomLoss, 
 def meaning_notes(config: Config, task: SupervisedTask, facts: LossFacts, output: Any, targets: Any) -> Iterator[str]:
     """Yield messages on scores that a run leaves out, or that may mislead."""
     if facts.scored_as == "custom" and _fitting_width(task, output, targets):
-        meaning = "predictions" if task.kind == "regression" else "logits"
+        meaning = "predictions" if task.kind == "regression" or facts.are_probabilities else "logits"
         advice = f"set data.task: {task.kind}" if _is_task_guessed(config, task) else "list their scores in metrics"
         yield f"loss: what the outputs mean is not certain, so they get no score; if they are {meaning}, {advice}"
     if facts.scored_as == "multilabel" and not facts.are_probabilities and _look_like_probabilities(output):
         yield (
             "warning: loss: the model's outputs look like probabilities, but the scores of independent labels take "
-            "logits; take torch.nn:BCELoss, or return logits"
+            "logits; return logits, or end the model in a sigmoid and give it a loss of probabilities"
         )
 
 

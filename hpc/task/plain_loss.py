@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.task.custom_loss import CustomLoss
+from structlearn.hpc.task.final_activation import as_logits
 from structlearn.hpc.task.joined_batches import LossArguments, join_batches
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.hpc.task.supervised import SupervisedTask
@@ -34,7 +35,7 @@ class LossFacts:
     Attributes:
         scored_as: the kind by which outputs are scored; `custom` if it is not certain what they mean.
         outputs: the number of classes or targets of that kind.
-        are_probabilities: whether the outputs of `multilabel` are probabilities, and not logits.
+        are_probabilities: whether the outputs for classes or labels are probabilities, and not logits.
         ignored_class: the `ignore_index` of one of torch's losses.
         takes_rows: whether output and targets are one tensor each, with a row for each sample.
         is_sum: if they are not, whether the loss is a sum over the samples.
@@ -79,7 +80,7 @@ class RowLossTask(SupervisedTask):
 
     @property
     def gives_probabilities(self) -> bool:
-        """Whether the outputs for independent labels are probabilities."""
+        """Whether the outputs for classes or labels are probabilities."""
         return self.facts.are_probabilities
 
     @property
@@ -130,6 +131,11 @@ class TreeLossTask(Task):
         return not self.facts.decomposes
 
     @property
+    def gives_probabilities(self) -> bool:
+        """Whether the outputs for classes or labels are probabilities."""
+        return self.facts.are_probabilities
+
+    @property
     def has_top5(self) -> bool:
         """Whether there is a top-5 accuracy."""
         return self.kind == "classification" and self.outputs > TOP_K
@@ -165,7 +171,9 @@ class TreeLossTask(Task):
                 output = self.forward(model, batch)
                 outputs, targets = self._predictions(output, batch)
                 if self.kind != "custom":
-                    sums[2:] += self.target_kind.counts(outputs, targets, top5=self.has_top5)
+                    kind = self.target_kind
+                    logits = as_logits(outputs, of_classes=kind.has_classes) if self.gives_probabilities else outputs
+                    sums[2:] += kind.counts(logits, targets, top5=self.has_top5)
                 if observe is not None:
                     observe(outputs, targets)
                 yield LossArguments(output, split_batch(batch)[1], count_samples(batch))

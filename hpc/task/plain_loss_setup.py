@@ -35,7 +35,12 @@ _ALIGN_ADVICE: Final = "give both the same shape, or set loss.align: true"
 
 
 def inspect_loss(
-    config: Config, task: SupervisedTask, output: Any, batch: Batch, notify: Callable[[str], None]
+    config: Config,
+    task: SupervisedTask,
+    output: Any,
+    forward: Callable[[], Any],
+    batch: Batch,
+    notify: Callable[[str], None],
 ) -> LossFacts:
     """Return what a model's output for a batch shows. The loss is left as it is.
 
@@ -43,6 +48,7 @@ def inspect_loss(
         config: the run.
         task: the built-in task of the data, whose kind may be a guess, with the custom loss.
         output: what the model returns for the batch, in evaluation mode.
+        forward: returns that output again.
         batch: a training batch.
         notify: called with messages for the user.
 
@@ -68,7 +74,7 @@ def inspect_loss(
             for text in (*_check_broadcasting(loss, output, targets), *_check_class_axis(config, task, loss, output)):
                 notify(text)
         loss(*(output.clone(), targets.clone()) if are_tensors else (output, targets))
-    facts = find_output_meaning(config, task, loss, output, targets)
+    facts = find_output_meaning(config, task, loss, output, targets, forward)
     for text in (*meaning_notes(config, task, facts, output, targets), *_mask_notes(config, task, facts, targets)):
         notify(text)
     takes_rows = are_tensors and output.dim() > 0 and targets.dim() > 0 and len(output) == len(targets)

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from structlearn.alrao.model_wrapper import LOSS_BOUND_FACTOR
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.task.final_activation import as_logits
 from structlearn.hpc.task.loss_reduction import MAX_VALUES, TRIAL_SAMPLES, Reduction, detect_reduction, trial_targets
 from structlearn.hpc.task.relative_l2 import RelativeL2Loss
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
@@ -265,7 +266,7 @@ class SupervisedTask(Task):
         return outputs, targets
 
     def _as_logits(self, outputs: Tensor) -> Tensor:
-        return outputs.logit(torch.finfo(outputs.dtype).eps) if self.gives_probabilities else outputs
+        return as_logits(outputs, of_classes=self.target_kind.has_classes) if self.gives_probabilities else outputs
 
     def score_from_sums(self, sums: Sequence[float]) -> Score:
         """Return the score for the sums of all ranks."""

@@ -84,7 +84,7 @@ class Task(ABC):
 
     @property
     def gives_probabilities(self) -> bool:
-        """Whether the outputs for independent labels are probabilities, and not logits."""
+        """Whether the outputs for classes or labels are probabilities, and not logits."""
         return False
 
     @property

@@ -5,6 +5,7 @@ import operator
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import fields, replace
+from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
 import torch
@@ -135,10 +136,11 @@ def build_task(
                 return _try_custom_task(_create_custom_task(config.task, built_in, as_forward, user), model, batch)
             built_in.call = built_in.call.on_device(model, batch, device)
             with evaluating(model):
-                output = _call_model(config, built_in, model, batch)
+                forward = partial(_call_model, config, built_in, model, batch)
+                output = forward()
                 if not has_plain_loss(config):
                     return _fit_to_output(config.model.name, built_in, model, batch, output, notify)
-                facts = data.loss_facts or inspect_loss(config, built_in, output, batch, notify)
+                facts = data.loss_facts or inspect_loss(config, built_in, output, forward, batch, notify)
                 if facts.takes_rows:
                     built_in.typical_count = max(1, split_batch(batch)[1].numel())
                 return _plain_loss_task(built_in, facts)

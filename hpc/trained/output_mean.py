@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.nn.functional import logsigmoid
 
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.task.final_activation import as_logits
 from structlearn.hpc.task.recurrent_state import RecurrentState
 from structlearn.hpc.task.task import require_logits
 from structlearn.hpc.trained.trained_model import TrainedModel
@@ -101,10 +102,11 @@ def _to_terms(outputs: Tensor, network: TrainedModel) -> Tensor:
             scaler, values = network.scaler, outputs.double()
             return values if scaler is None else values * scaler.std + scaler.mean
         case "multilabel":
-            logits = outputs.float().logit(torch.finfo().eps) if _gives_probabilities(network) else outputs
+            logits = as_logits(outputs.float(), of_classes=False) if _gives_probabilities(network) else outputs
             return logsigmoid(torch.stack([logits, -logits], -1).float())
         case kind:
-            return outputs.float().log_softmax(TARGET_KINDS[kind].class_axis)
+            logits = as_logits(outputs.float(), of_classes=True) if _gives_probabilities(network) else outputs.float()
+            return logits.log_softmax(TARGET_KINDS[kind].class_axis)
 
 
 def _to_outputs(sums: Tensor, members: int, network: TrainedModel) -> Tensor:
@@ -117,4 +119,5 @@ def _to_outputs(sums: Tensor, members: int, network: TrainedModel) -> Tensor:
             logits = sums[..., 0] - sums[..., 1]
             return logits.sigmoid() if _gives_probabilities(network) else logits
         case _:
-            return sums - math.log(members)
+            logits = sums - math.log(members)
+            return logits.exp() if _gives_probabilities(network) else logits

@@ -31,6 +31,7 @@ from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import using_objects
 from structlearn.hpc.task.custom_task import CustomTask
+from structlearn.hpc.task.final_activation import as_logits
 from structlearn.hpc.task.plain_loss import RowLossTask, TreeLossTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.trained.ensemble import Ensemble, RunFolders, find_members
@@ -78,6 +79,8 @@ class Predictor:
         if not self._are_predictions(outputs):
             return _as_arrays(outputs, count_samples(batch)) | _to_columns(targets, "target", count_samples(batch))
         outputs = outputs.cpu().to(torch.promote_types(outputs.dtype, torch.float32))
+        if self.task.gives_probabilities and self.task.kind != "multilabel":
+            outputs = as_logits(outputs, of_classes=True)
         match self.task.kind:
             case "regression":
                 if self.scaler is not None:

@@ -50,6 +50,10 @@ def _has_custom_model(run: BegunRun) -> bool:
     return ":" in run.config["model"]["name"]
 
 
+def _has_own_loss_and_model(run: BegunRun) -> bool:
+    return _has_custom_model(run) and _has_custom_loss(run) and not run.config["loss"]["name"].startswith("torch.")
+
+
 def _has_custom_modules(run: BegunRun) -> bool:
     return _has_custom_model(run) or _has_custom_loss(run) or run.config["task"] is not None
 
@@ -180,6 +184,7 @@ CORRECTIONS: Final = (
     Correction(16, "now keeps the rows that lack only some targets", _keeps_partly_labelled_rows, is_certain=True),
     Correction(16, "now has one rule for the rates of auto, which may change some of them", _has_auto, is_certain=True),
     Correction(16, "now keeps what betrays the held-out samples out of training", _uses_other_samples, is_certain=True),
+    Correction(16, "now scores the outputs of a final sigmoid or softmax as probabilities", _has_own_loss_and_model),
     Correction(16, "now skews the shares of dirichlet as its source does", _fills_shares_in_turn, is_certain=True),
     Correction(16, "now corrects each rank's gradient for the skew of its share", _corrects_skew, is_certain=True),
 )

@@ -9,6 +9,7 @@ from torch import Tensor
 from structlearn.hpc.config.checks.metric_checks import unsuited_metric_advice
 from structlearn.hpc.config.sections.data_common import ChannelAxis
 from structlearn.hpc.data.standardization import TargetScaler
+from structlearn.hpc.task.final_activation import as_logits
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import describe_tree
 from structlearn.tasks.target_kinds import TARGET_KINDS
@@ -28,7 +29,7 @@ class Predictions:
         targets: as the task has them; None if it has none.
         kind: the task's kind. If the shapes do not fit it, as may be with a custom task, they decide.
         scaler: by which regression targets were standardized.
-        are_probabilities: whether the outputs for independent labels are probabilities, and not logits.
+        are_probabilities: whether the outputs for classes or labels are probabilities, and not logits.
         field_axis: the axis of the fields in a sample's targets.
     """
 
@@ -80,6 +81,8 @@ class Predictions:
         if not self.has_classes:
             raise UnsuitedMetricError(self._needs_classes("one class for each sample or position"))
         outputs, targets = self.rows
+        if self._are_probabilities:
+            outputs = as_logits(outputs, of_classes=outputs.shape[1] > 1)
         return torch.cat([torch.zeros_like(outputs), outputs], 1) if outputs.shape[1] == 1 else outputs, targets
 
     @cached_property

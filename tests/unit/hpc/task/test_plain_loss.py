@@ -10,6 +10,7 @@ from torch.utils.data import TensorDataset
 
 import structlearn
 from structlearn import ConfigError
+from structlearn.hpc.task.final_activation import ends_in_probabilities
 
 pytestmark = pytest.mark.cpu
 
@@ -115,6 +116,46 @@ def test_probabilities_are_not_taken_for_logits():
         assert predicted["probability"].ravel() == pytest.approx(found[-1].numpy())
     mean = structlearn.predict(["r0", "r1"])["probability"]
     assert mean.ravel() == pytest.approx(torch.stack(found).mean(0).numpy(), abs=1e-6)
+
+
+def weighted_bce(probabilities, targets):
+    return functional.binary_cross_entropy(probabilities, targets, weight=1 + 2 * targets)
+
+
+def of_probabilities(probabilities, targets):
+    return functional.nll_loss(probabilities.log(), targets)
+
+
+@pytest.mark.parametrize("task", ["auto", "multilabel"])
+def test_a_final_sigmoid_gives_probabilities_under_any_loss(task):
+    labels = LABELS[:, None]
+    data = {"name": {"train": (X[:64], labels[:64]), "test": (X[TEST], labels[TEST])}, "task": task}
+    model = nn.Sequential(nn.Linear(4, 1), nn.Sigmoid())
+    summary = structlearn.train(model=model, data=data, loss=weighted_bce, metrics=["f1"], epochs=3, run_dir="r")
+    positive = outputs_of() > 0.5
+    assert not positive.all()
+    expected = 2 * (positive * labels[TEST]).sum() / (positive.sum() + labels[TEST].sum())
+    assert summary["test_f1"] == pytest.approx(expected.item())
+
+
+def test_a_final_softmax_gives_probabilities_under_any_loss():
+    found = []
+    for seed in range(2):
+        model = nn.Sequential(nn.Linear(4, 3), nn.Softmax(1))
+        summary = train(model, of_probabilities, CLASSES, run_dir=f"r{seed}", seed=seed)
+        found.append(outputs_of(f"r{seed}"))
+    assert summary["test_accuracy"] == accuracy(found[1].argmax(1) == CLASSES[TEST])
+    assert structlearn.predict("r1")["probability"] == pytest.approx(found[1].amax(1).numpy(), abs=1e-6)
+    mean = structlearn.predict(["r0", "r1"])["probability"]
+    assert mean == pytest.approx(torch.stack(found).mean(0).amax(1).numpy(), abs=1e-6)
+
+
+def test_logits_between_zero_and_one_are_no_probabilities():
+    model = nn.Sequential(nn.Linear(4, 1), nn.Sigmoid(), nn.Linear(1, 1))
+    nn.init.constant_(model[2].weight, 0.5)
+    nn.init.constant_(model[2].bias, 0.1)
+    assert not ends_in_probabilities(model(X), lambda: model(X))
+    assert ends_in_probabilities(model[:2](X).T, lambda: model[:2](X).T)
 
 
 def test_the_ignored_class_reaches_the_loss_and_stays_out_of_the_accuracy():
