@@ -259,16 +259,17 @@ class Job:
 
         Raises:
             RunError: the checkpoint lacks an object, or none can be used.
+            TypeError: an optimizer has a scheduler that is not given. ``scheduler=None`` says that it has no state.
         """
         if self.run_dir is None:
             return state
         from structlearn.hpc.script.checkpoints import load_checkpoint, set_rng_states
-        from structlearn.hpc.script.script_objects import is_restorable, restore, warn_of_missing_scheduler
+        from structlearn.hpc.script.script_objects import check_has_scheduler, is_restorable, restore
 
         self._listen()
         self._objects.remember(state)
-        warn_of_missing_scheduler(state)
         if (saved := load_checkpoint(self.run_dir, self._ranks)) is None:
+            check_has_scheduler(state)
             if self.rank == 0:
                 self._rows.write_event("no_checkpoint")
             return state

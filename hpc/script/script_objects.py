@@ -9,7 +9,6 @@ that would overwrite another.
 
 import copy
 import random
-import warnings
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
@@ -92,18 +91,17 @@ class ScriptObjects:
         return {name: _get_state(item, name, notes) for name, item in objects.items()}, notes
 
 
-def warn_of_missing_scheduler(objects: Mapping[str, Any]) -> None:
-    """Warn if a scheduler has marked an optimizer, and is not among the objects. It may have no state to resume."""
+def check_has_scheduler(objects: Mapping[str, Any]) -> None:
+    """Raise TypeError if a scheduler has marked an optimizer, and the objects neither have nor decline one."""
     entries = [entry for name, item in objects.items() for _, entry in [(name, item), *_nested_entries(item, name)]]
     optimizers = [entry for entry in entries if isinstance(entry, torch.optim.Optimizer)]
     others = [entry for entry in entries if not isinstance(entry, torch.optim.Optimizer | torch.nn.Module)]
     is_scheduled = any("initial_lr" in group for optimizer in optimizers for group in optimizer.param_groups)
     may_have_scheduler = "scheduler" in objects or any(hasattr(entry, "load_state_dict") for entry in others)
     if is_scheduled and not may_have_scheduler:
-        warnings.warn(
+        raise TypeError(
             "the optimizer has a scheduler, which would start again after a resume; pass it too, as scheduler=. If "
-            "the script computes its rates from the epoch, pass scheduler=None",
-            stacklevel=3,
+            "the script computes its rates from the epoch, pass scheduler=None"
         )
 
 

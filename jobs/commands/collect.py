@@ -2,20 +2,23 @@
 
 import json
 import shlex
+import shutil
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.run_folder import RECORD_FILE
-from structlearn.hpc.runtime.console import format_bytes, format_count, print_line
+from structlearn.hpc.runtime.console import format_bytes, format_count, print_line, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.path_checks import is_existing_file, is_existing_folder, path_exists
 from structlearn.jobs.artifact.archive import ArtifactSummary, check_artifact_path, write_artifact
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.sweep.planning.plan import Plan
-from structlearn.jobs.sweep.state.collected_file import is_collected, write_collected_file
+from structlearn.jobs.sweep.state.collected_file import CollectedRun, collected_ids, is_collected, write_collected_file
 from structlearn.jobs.sweep.state.selection_rule import apply_requested_rule
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
@@ -65,7 +68,9 @@ def collect_sweep(
     if artifact:
         parts, summary = write_artifact(file, folder, query_run_states(folder))
     else:
-        parts = write_collected_file(file, folder, query_run_states(folder), strip_paths=strip_paths)
+        keep = partial(_keep_earlier_file, file)
+        states = query_run_states(folder)
+        parts = write_collected_file(file, folder, states, strip_paths=strip_paths, before_replacing=keep)
     missing = [
         IncompleteRun(part.state.id, part.state.label, part.state.kind, part.record, part.reason)
         for part in parts
@@ -95,6 +100,15 @@ def collect_sweep(
         if summary:
             _print_artifact(file, summary)
     return 1 if missing or outstanding or (summary and summary.gaps) else 0
+
+
+def _keep_earlier_file(file: Path, parts: Sequence[CollectedRun]) -> None:
+    """Copy a collected file before it is replaced, if it has records that the new one lacks. It may be their last."""
+    if lost := collected_ids(file) - {part.state.id for part in parts if part.record == "here"}:
+        names = (file.with_stem(f"{file.stem}.earlier-{number}") for number in count(1))
+        kept = next(name for name in names if not path_exists(name))
+        shutil.copy2(file, kept)
+        print_notice(f"{file} had {format_count(len(lost), 'record')} that the folder lacks, so it is kept as {kept}")
 
 
 def _choose_output(path: Path, out: Path | None, artifact: Path | None) -> Path:

@@ -8,6 +8,7 @@ login node would wait for it.
 ## Collected file
 
 `structlearn collect` copies a sweep's records into one HDF5 file, and replaces an earlier one atomically.
+If that has a record which the new one lacks, as after a purge, it is kept as `NAME.earlier-1.h5`, and so on.
 `structlearn report` and `structlearn.analysis.load` read it like the folder.
 
 | path | content |
@@ -53,7 +54,7 @@ import os
 import stat
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -129,8 +130,23 @@ def is_collected(path: Path) -> bool:
         return False
 
 
+def collected_ids(path: Path) -> set[str]:
+    """Return the ids of the runs whose records a collected file has; none if it is missing or damaged."""
+    try:
+        with open_unlocked(path) as file:
+            table = file[METADATA_DIR][RUNS_TABLE]
+            return {each.decode() for each in table["id"][()][table["record"][()] == b"here"]}
+    except _HDF5_ERRORS:
+        return set()
+
+
 def write_collected_file(
-    out: Path, folder: SweepFolder, states: Sequence[RunStatus], *, strip_paths: bool = False
+    out: Path,
+    folder: SweepFolder,
+    states: Sequence[RunStatus],
+    *,
+    strip_paths: bool = False,
+    before_replacing: Callable[[Sequence[CollectedRun]], None] | None = None,
 ) -> list[CollectedRun]:
     """Write the collected file atomically, without secrets.
 
@@ -140,6 +156,7 @@ def write_collected_file(
         states: the states of its runs, in order. They must have been read before this call, so that a run whose state
             is done has its final record.
         strip_paths: whether to leave out the absolute paths that structlearn has added.
+        before_replacing: called with the result while an existing file is still unchanged.
 
     Returns:
         A :class:`CollectedRun` for each run.
@@ -165,6 +182,8 @@ def write_collected_file(
             if strip_paths:
                 rewrite_texts(draft, draft, strip_folders)
             draft.replace(temporary)
+            if before_replacing is not None:
+                before_replacing(parts)
             return parts
     except OSError as error:
         raise RunError(

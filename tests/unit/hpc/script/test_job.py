@@ -6,6 +6,7 @@ import runpy
 import signal
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import h5py
@@ -246,13 +247,13 @@ def test_the_script_may_write_a_config_and_checkpoints_of_its_own(tmp_path):
         assert b"lr: 0.5" in record.attrs["config"]
 
 
-@pytest.mark.parametrize(("name", "warns"), [("", True), ("scheduler", False), ("lr_schedule", False), ("none", False)])
-def test_a_scheduler_that_would_start_again_gets_a_warning(tmp_path, recwarn, name, warns):
+@pytest.mark.parametrize("name", ["", "scheduler", "lr_schedule", "none"])
+def test_a_scheduler_that_would_start_again_is_refused(tmp_path, name):
     def script():
         optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters())
         scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
         state = {"": {}, "none": {"scheduler": None}}.get(name, {name: scheduler})
         assert list(structlearn.job().epochs(2, optimizer=optimizer, **state)) == [0, 1]
 
-    attempt(make_run(tmp_path), script)
-    assert any("scheduler=" in str(each.message) for each in recwarn) == warns
+    with nullcontext() if name else pytest.raises(TypeError, match="scheduler=None"):
+        attempt(make_run(tmp_path), script)

@@ -397,7 +397,7 @@ def test_collecting_again_replaces_the_file(folder, tmp_path, capsys) -> None:
     assert told(folder, out, capsys)["records"] == 7
     (folder.run_dir("run8") / "record.h5").unlink()
     assert told(folder, out, capsys)["records"] == 6
-    assert [path.name for path in out.parent.iterdir()] == ["all.h5"]
+    assert sorted(path.name for path in out.parent.iterdir()) == ["all.earlier-1.h5", "all.h5"]
 
 
 def test_a_collecting_that_is_broken_off_leaves_the_file_as_it_was(folder, tmp_path, monkeypatch) -> None:
@@ -408,7 +408,7 @@ def test_a_collecting_that_is_broken_off_leaves_the_file_as_it_was(folder, tmp_p
     with pytest.raises(KeyboardInterrupt):
         collect_sweep(folder.path, out, as_json=False)
     assert out.read_bytes() == before
-    assert [path.name for path in out.parent.iterdir()] == ["all.h5"]
+    assert sorted(path.name for path in out.parent.iterdir()) == ["all.earlier-1.h5", "all.h5"]
 
 
 def test_places_that_cannot_take_the_file(folder, tmp_path) -> None:
@@ -600,3 +600,17 @@ def test_writer_and_reader_agree_on_names() -> None:
     )
     assert collected_file.INFERENCE_FILE == record_schema.INFERENCE_FILE == latency.LATENCY_FILE
     assert collected_file.VERSION in record_schema.COLLECTED_VERSIONS
+
+
+def test_a_file_with_the_last_copy_of_a_record_is_kept(folder, tmp_path):
+    out = tmp_path / "all.h5"
+    for _ in range(2):
+        collect_sweep(folder.path, out, as_json=True)
+    assert not list(tmp_path.glob("all.earlier*"))
+    for number, run in enumerate(sorted(collected_file.collected_ids(out))[:2], 1):
+        before = out.read_bytes()
+        (folder.path / run / "record.h5").unlink()
+        collect_sweep(folder.path, out, as_json=True)
+        assert (tmp_path / f"all.earlier-{number}.h5").read_bytes() == before
+        assert run not in collected_file.collected_ids(out)
+    assert len(list(tmp_path.glob("all.earlier*"))) == 2
