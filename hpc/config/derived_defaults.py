@@ -389,7 +389,8 @@ def pass_inputs_to_custom_model(config: Config, _given: Collection[str]) -> Mapp
     """Give a custom model the inputs of custom data as they are (`data.convert_inputs`, `data.move_channels`)."""
     if not isinstance(config.model, CustomModel) or not isinstance(config.data, CustomData):
         return {}
-    return {"data.convert_inputs": False, "data.move_channels": None}
+    is_layout_known = config.data.channel_axis is not None  # null would ask where the channels are
+    return {"data.convert_inputs": False, "data.move_channels": False if is_layout_known else None}
 
 
 @_rule

@@ -81,6 +81,10 @@ def partly_labelled():
     x = torch.randn(400, 5)
     return x, x[:, :3].argmax(1).masked_fill(torch.rand(400) < 0.6, -100)
 
+def partly_measured():
+    x = torch.randn(400, 5)
+    return x, (1e3 * x[:, :3] + 50).masked_fill(torch.rand(400, 3) < 0.6, torch.nan) * (x[:, 3:4] < 1)
+
 def root(outputs, targets):
     return torch.nn.functional.cross_entropy(outputs, targets).sqrt()
 """
@@ -106,6 +110,22 @@ def test_ranks_that_accumulate_follow_the_large_batch_of_a_loss_that_is_no_plain
     one, two = tmp_path / "one", tmp_path / "two"
     np.testing.assert_allclose(losses(one), losses(two), rtol=1e-4)
     np.testing.assert_allclose(epochs(one, "test_loss"), epochs(two, "test_loss"), rtol=1e-5)
+
+
+@pytest.mark.parallel
+@pytest.mark.parametrize("loss", ["null", "relative_l2"])
+def test_ranks_that_accumulate_follow_the_large_batch_of_targets_that_are_missing_or_zero(loss, train, tmp_path):
+    (tmp_path / "uneven.py").write_text(UNEVEN)
+    options = ("--data.name", "uneven:partly_measured", "--loss", loss, "--epochs", "1", "--record.every_steps", "1")
+    options += ("--model.widths", "[8]", "--optimizer.name", "sgd", "--optimizer.lr", "0.01")
+    options += ("--metrics", "[relative_l2]")
+    assert train(*options, "--run_dir", "one", "--data.batch_size", "16").returncode == 0
+    split = ("--data.batch_size", "2", "--accumulate", "4", "--ranks", "2", "--evaluation.batch_size", "3")
+    assert train(*options, "--run_dir", "two", *split).returncode == 0
+    one, two = tmp_path / "one", tmp_path / "two"
+    np.testing.assert_allclose(losses(one), losses(two), rtol=1e-4, equal_nan=False)
+    for column in ("test_loss", "test_relative_l2", "test_r2"):
+        np.testing.assert_allclose(epochs(one, column), epochs(two, column), rtol=1e-4, equal_nan=False)
 
 
 @pytest.mark.parallel

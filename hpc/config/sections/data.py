@@ -503,7 +503,7 @@ class CustomData(CustomSection, DataSection):
     height, width). The inputs must be one tensor. Targets are not changed, and PIL images need no move.
 
     - true: move the last axis to the front, or add an axis to gray images.
-    - false: the model gets the samples as they are.
+    - false: the model gets the samples as they are. This is the default for a custom model beside `channel_axis`.
     - `auto`: as true for two axes, and for three that end in up to 4 channels or begin with a square, such as
       (48, 64, 3) or (64, 64, 13). Shapes that begin with up to 4 channels or end in a square stay. The run says when it
       moves the channels, and when it is in doubt. This is the default for the built-in image models (all but `mlp`,

@@ -25,6 +25,6 @@ def test_a_name_implies_a_direction_or_none(mode):
 
 
 def test_every_built_in_score_has_its_direction():
-    minimized = {"loss", "task_loss", "perplexity", "bits_per_token", "mae", "mse", "rmse", "mape"}
+    minimized = {"loss", "task_loss", "perplexity", "bits_per_token", "mae", "mse", "rmse", "mape", "relative_l2"}
     for name in (*STANDARD_SCORES, *get_args(ClassMetricName), *get_args(RegressionMetricName)):
         assert mode_by_name(name) == ("min" if name in minimized else "max"), name
