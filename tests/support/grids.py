@@ -11,12 +11,12 @@ def fields(count, points, seed, power=2):
     return waves, 3 + waves**power
 
 
-def named_sets():
-    return {"fine": fields(20, 32, 2), "coarse": fields(9, 8, 3), "nu=0.01": fields(12, 16, 4, power=3)}
+def named_sets(shift=0):
+    return {"fine": fields(20, 32, 2 + shift), "coarse": fields(9, 8, 3), "nu=0.01": fields(12, 16, 4, power=3)}
 
 
-def load():
-    return {"train": fields(64, 16, 0), "valid": fields(16, 16, 1), "test": named_sets()}
+def load(shift=0):
+    return {"train": fields(64, 16, 0), "valid": fields(16, 16, 1), "test": named_sets(shift)}
 
 
 def pointwise(width=8):

@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -184,13 +185,21 @@ def test_a_run_that_is_stopped_after_each_batch_of_its_sets_ends_with_the_same_s
         assert summary_from_status(RUN)[f"test_loss_on_{name}"] == mse(pair)
 
 
-def test_evaluate_restores_lost_scores_and_gives_other_data_other_names(capsys):
+def test_evaluate_restores_lost_scores(capsys):
     train_named()
     before = json.loads((RUN / "scores.json").read_text())
     (RUN / "scores.json").unlink()
     assert evaluate_command(RUN, [], as_json=False) == 0
     assert json.loads((RUN / "scores.json").read_text()) == before
     assert "test on nu_0_01" in capsys.readouterr().out
+
+
+def test_the_sets_of_other_data_get_columns_of_their_own():
+    train_named()
+    assert evaluate_command(RUN, ["--data.shift", "7"], as_json=True) == 0
+    runs = analysis.load(RUN).runs
+    assert runs["test_loss_on_fine_on_shift_7"].item() == mse(grids.named_sets(7)["fine"])
+    assert runs["test_loss_on_fine"].item() == mse(FINE)
 
 
 def test_an_ensemble_is_scored_on_each_set():
@@ -236,6 +245,7 @@ def test_a_set_loses_the_samples_that_the_weights_were_trained_on():
 
 AUGMENTED = Pairs(TRAIN, noise=0.1)
 FLAT = {"train": tuple(each[:, 0] for each in TRAIN), "valid": None, "model": grids.dense()}
+UNSCALED = {"normalize": "none", "standardize_targets": False}
 FLAT_FINE = tuple(each[:, 0] for each in FINE)
 
 
@@ -252,6 +262,7 @@ FLAT_FINE = tuple(each[:, 0] for each in FINE)
         (FINE, {"model": grids.dense()}, r"'test', with inputs of \(1, 32\).* do not suit the model"),
         ({"two": (FINE[0], FINE[1].repeat(1, 2, 1))}, {}, r"'test/two'.* the targets are \(8, 2, 32\)"),
         ({"last": tuple(each.mT for each in VALID)}, {}, "the same axes, in the same order"),
+        (FLAT_FINE, FLAT | {"model": {"name": "mlp"}, "data": UNSCALED}, "do not suit the model"),
         (FLAT_FINE, FLAT | {"data": {"normalize": "channel"}}, "scaled by its own statistics"),
         (FLAT_FINE, FLAT | {"data": {"standardize_targets": True}}, r"by statistics of the shape \(16,\)"),
     ],
@@ -286,3 +297,16 @@ def test_evaluate_and_predict_say_that_the_model_takes_only_its_own_grid():
     for use in (lambda: structlearn.evaluate(RUN, FINE), lambda: structlearn.predict(RUN, FINE[0])):
         with pytest.raises(ConfigError, match=r"shape \(1, 32\) where training had \(1, 16\), do not suit the model"):
             use()
+
+
+def test_a_run_on_an_npz_file_takes_another_grid():
+    for name, (inputs, targets) in {"own": fields(100, 16, 0), "fine": FINE}.items():
+        np.savez(name, x=inputs.numpy(), y=targets.mean(2).numpy())
+    model = nn.Sequential(grids.pointwise(), nn.AdaptiveAvgPool1d(1), nn.Flatten())
+    data = {"name": "tabular", "root": "own.npz", "task": "regression", "validation": 0, "test": 0}
+    structlearn.train(model=model, data=data, run_dir=str(RUN), epochs=1, progress="none")
+    trained = fields(100, 16, 0)[0]
+    scaled = (FINE[0] - trained.mean()) / trained.std(correction=0)
+    outputs = structlearn.load(RUN)(scaled).detach()
+    assert structlearn.evaluate(RUN, {"root": "fine.npz"})["test_loss"] == mse((scaled, FINE[1].mean(2)))
+    assert structlearn.predict(RUN, "fine.npz")["prediction"] == pytest.approx(outputs[:, 0].numpy(), rel=1e-4)

@@ -149,7 +149,7 @@ HOLED[5, 1] = np.nan
         ((ROWS, CLASSES[1:]), "returned 40 inputs, but 39 targets, for 'train'"),
         ((ROWS[:0], CLASSES[:0]), "returned no samples for 'train' (0, 3)"),
         ({"train": (ROWS, CLASSES), "test": (ROWS[:0], CLASSES[:0])}, "returned no samples for 'test'"),
-        ({"train": (ROWS, CLASSES), "test": (ROWS[:, :2], CLASSES)}, "float32 (2,) for 'test', but float32 (3,) for"),
+        ({"train": (ROWS, CLASSES), "test": (ROWS[:, None], CLASSES)}, "(1, 3) for 'test', but float32 (3,) for"),
         ({"train": (IMAGES, CLASSES), "test": (IMAGES / 255, CLASSES)}, "float32 (2, 4, 5) for 'test', but uint8"),
         ((HOLED, CLASSES), "the inputs of 'train' have nan at [5, 1], but finite float32 numbers are needed"),
         ((ROWS, HOLED[:, 1]), "the targets of 'train' have nan at [5]"),
