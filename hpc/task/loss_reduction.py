@@ -53,7 +53,7 @@ class ReferenceBatch(NamedTuple):
             no_target = 0 if targets.is_floating_point() else IGNORE_INDEX
             joined = loss(_cat_padded(leaf_outputs, outputs.detach(), 0), _cat_padded(self.targets, targets, no_target))
             (shrunk,) = torch.autograd.grad(joined, leaf_outputs)
-        weight = self.gradient.double().norm() / shrunk.double().norm() - 1
+        weight = self.gradient.abs().double().norm() / shrunk.abs().double().norm() - 1  # they may be complex
         return torch.where(weight.abs() < _NEGLIGIBLE, 0.0, weight)
 
 

@@ -227,10 +227,26 @@ def complex_distance(outputs, targets):
     return (outputs - targets).abs().square().mean()
 
 
-@pytest.mark.filterwarnings("error:.*imaginary")
-def test_complex_fields_train_with_a_model_and_a_loss_of_ones_own():
+class ComplexTask:
+    def loss(self, model, batch):
+        return complex_distance(model(batch[0]), batch[1])
+
+
+@pytest.fixture
+def _repeated_warnings():
+    """torch gives some of its warnings only once in a process."""
+    before = torch.is_warn_always_enabled()
+    torch.set_warn_always(True)
+    yield
+    torch.set_warn_always(before)
+
+
+@pytest.mark.usefixtures("_repeated_warnings")
+@pytest.mark.parametrize("keys", [{"loss": complex_distance}, {"task": ComplexTask()}], ids=["loss", "task"])
+def test_complex_fields_train_with_code_of_ones_own_and_no_part_is_discarded(keys, recwarn):
     model, inputs = nn.Linear(3, 3, dtype=torch.complex64), torch.complex(NOISE, NOISE.roll(1, 0))
-    summary = train(model, inputs, 1j * inputs, loss=complex_distance)
+    summary = train(model, inputs, 1j * inputs, **keys)
+    assert not [f"{each.filename}:{each.lineno}" for each in recwarn if "imaginary" in str(each.message)]
     assert_took_step(model, complex_distance(model(inputs[:32]), 1j * inputs[:32]))
     assert summary["test_loss"] == pytest.approx(
         complex_distance(model(inputs[32:]), 1j * inputs[32:]).item(), rel=1e-5
