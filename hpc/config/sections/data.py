@@ -448,9 +448,12 @@ class CustomData(CustomSection, DataSection):
       changes. Under asynchronous exchanges, a change of ranks may skip or repeat samples.
     - With `steps` it may be endless; defaults then assume 1,000,000 samples. With `epochs` its length is `__len__`, or
       is counted once, up to 200,000 samples.
-    - Of a validation or test stream, the first `evaluation.samples` are kept: by default 10,000, or 1 GiB. A missing
-      split is held out from the first 5,000 training samples, and training skips all samples equal to those. A stream
-      that both shuffles and augments with the global generators therefore needs its own `valid` and `test`.
+    - A validation or test stream is kept in memory, up to 1 GiB: whole if its `__len__` is at most 200,000, and else
+      its first 10,000 samples. `evaluation.samples` sets another number. A missing split is held out from the first
+      5,000 training samples, and training skips all samples equal to those.
+    - A stream that is sorted by class is refused if only its beginning would be scored. So is one without its own
+      `valid` and `test` that both shuffles and augments. Only its end shows that, so a run's first start reads up to
+      200,000 samples of a shuffled stream; with `steps` and no `__len__`, 25,000. A longer one may leak.
     - Training also skips the samples of your own `valid` and `test`, unless these have many duplicates. If `set_epoch`
       would move them, as with `take` and `skip` after `shuffle`, the stream stays at epoch 0, and the run shuffles the
       later passes in blocks of 1,000.

@@ -85,6 +85,22 @@ def shuffles_and_augments(stream: UserStream, scanned: int) -> bool:
     return is_shuffled(hash_targets(at_first, scanned + 1), hash_targets(at_second, scanned + 1), scanned)
 
 
+def shuffles_changed_copies(stream: UserStream, held: frozenset[int], limit: int) -> bool:
+    """Return whether pass 1 ends within `limit` samples, has the targets of pass 0 reordered, but lacks a held hash."""
+
+    def read_until_found() -> list[int]:
+        missing, targets = set(held), list[int]()
+        for chunk in stream.chunks(limit + 1, 1):
+            missing.difference_update(map(hash_tree, chunk))
+            if not missing:
+                return []
+            targets += [hash_tree(split_sample(sample)[1]) for sample in chunk]
+        return targets
+
+    second = stream.batcher.reader.call(read_until_found)
+    return 0 < len(second) <= limit and is_shuffled(hash_targets(stream, limit + 1), second, limit)
+
+
 def is_shuffled(first: list[int], second: list[int], scanned: int) -> bool:
     """Return whether two passes that end within `scanned` samples have the same targets in another order."""
     return len(first) <= scanned and first != second and sorted(first) == sorted(second)

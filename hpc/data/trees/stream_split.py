@@ -18,7 +18,14 @@ from structlearn.hpc.data.stratified_sampling import Indices, Split
 from structlearn.hpc.data.train_test_split import Partition
 from structlearn.hpc.data.trees.stream import EpochRefusedError, StreamSamples, UserStream
 from structlearn.hpc.data.trees.stream_cursor import PassStart, StreamCursor
-from structlearn.hpc.data.trees.stream_overlap import guard_stream, hash_targets, is_shuffled, shuffles_and_augments
+from structlearn.hpc.data.trees.stream_order import is_sorted_by_class
+from structlearn.hpc.data.trees.stream_overlap import (
+    guard_stream,
+    hash_targets,
+    is_shuffled,
+    shuffles_and_augments,
+    shuffles_changed_copies,
+)
 from structlearn.hpc.data.trees.stream_passes import SCANNED_SAMPLES, FirstPass, compare_passes
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree
 from structlearn.hpc.data.trees.tree_samples import FINGERPRINT_SAMPLES, TreeSamples
@@ -26,12 +33,16 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.torch_utils.seeding import make_generator
 
 MAX_COUNTED_SAMPLES: Final = 200_000
-"""Limit on a stream that is counted for a run by epochs."""
+"""Limit on a stream that is read to its end: to count it for a run by epochs, to check it, or to score it whole."""
+_SEARCH_FACTOR: Final = 5
+"""A check reads up to so many times the samples in question from a stream that may be longer than that."""
 NOMINAL_LENGTH: Final = 1_000_000
 """The number of samples that is assumed for a stream of unknown length, where a default depends on it."""
 MAX_EVALUATION_SAMPLES: Final = 10_000
 MAX_EVALUATION_BYTES: Final = 1 << 30
 """Limits on what is kept of a validation or test stream, unless ``evaluation.samples`` is given."""
+WHOLE_STREAMS_KEY: Final = "scores_whole_streams"
+"""Key in a dataset's metadata: a stream with a length is scored on more than `MAX_EVALUATION_SAMPLES`."""
 HEAD_SAMPLES: Final = 256
 MIN_DISTINCT_SAMPLES: Final = 20
 """With fewer distinct samples, holding out all copies of some would leave a different problem to learn."""
@@ -77,11 +88,19 @@ class ReadLimits:
 DEFAULT_LIMITS: Final = ReadLimits()
 
 
-def read_evaluation_stream(stream: UserStream, count: int | None) -> tuple[TreeSamples, tuple[str, ...]]:
-    """Read the first samples of a validation or test stream into memory. Also return notes for the user."""
+def read_evaluation_stream(
+    stream: UserStream, count: int | None, *, by_length: bool = True
+) -> tuple[TreeSamples, tuple[str, ...]]:
+    """Read a validation or test stream into memory. Also return notes for the user.
+
+    Args:
+        stream: the stream.
+        count: how many of its first samples; None: up to the limits.
+        by_length: whether a stream that declares its length is read whole.
+    """
     start = stream.first_samples(FINGERPRINT_SAMPLES)
     checksum = f"{hash_tree(start):016x}"
-    limit = count or MAX_EVALUATION_SAMPLES
+    limit = count or (MAX_COUNTED_SAMPLES if by_length and _is_countable(stream) else MAX_EVALUATION_SAMPLES)
 
     def read() -> tuple[list[Any], bool]:
         samples, size = list[Any](), 0
@@ -102,6 +121,27 @@ def read_evaluation_stream(stream: UserStream, count: int | None) -> tuple[TreeS
             notes.append(_UNREPEATED_SCORES_NOTE.format(stream.part))
     kept = TreeSamples.of(samples, stream.part, stream.batcher, checksum)
     return replace(kept, stream=stream, is_truncated=has_more), tuple(notes)
+
+
+def refuse_sorted_start(part: TreeSamples, count: int | None) -> None:
+    """Raise ConfigError if the limits, and not the user's `count`, have cut off a stream that is sorted by class."""
+    if count is not None or part.stream is None or not part.is_truncated:
+        return
+    if is_sorted_by_class(part.stream, len(part), _search_limit(part.stream, len(part))):
+        raise ConfigError(
+            f"data: the stream {part.part!r} is sorted by class, so its first {len(part):,} samples would give a wrong "
+            f"score; give a map-style Dataset, or set evaluation.samples to its length, to keep all of it in memory"
+        )
+
+
+def _is_countable(stream: UserStream, *, needs_length: bool = False) -> bool:
+    """Return whether a stream is known to end within `MAX_COUNTED_SAMPLES`, or else the run is refused."""
+    length = stream.declared_length()
+    return needs_length if length is None else length <= MAX_COUNTED_SAMPLES
+
+
+def _search_limit(stream: UserStream, count: int, *, needs_length: bool = False) -> int:
+    return MAX_COUNTED_SAMPLES if _is_countable(stream, needs_length=needs_length) else _SEARCH_FACTOR * count
 
 
 def split_stream(
@@ -222,6 +262,14 @@ def _hold_out(
     reader = stream.batcher.reader
     keys = stream.hash_samples(SCANNED_SAMPLES + 1)
     ended, keys = len(keys) <= SCANNED_SAMPLES, keys[:SCANNED_SAMPLES]
+    is_checked = not ended and not prior.resumed
+    limit = _search_limit(stream, len(keys), needs_length=limits.needs_length)
+    if is_checked and source.task == "classification" and is_sorted_by_class(stream, len(keys), limit):
+        raise ConfigError(
+            f"data: the stream is sorted by class, so samples that are held out from its first {len(keys):,} would "
+            f"give wrong scores; shuffle all of it, return streams for valid and test, or set data.validation and "
+            f"data.test to 0"
+        )
     distinct = np.sort(np.unique(np.array(keys, np.uint64), return_index=True)[1])
     by_hash = len(distinct) >= min(MIN_DISTINCT_SAMPLES, len(keys))
     free = [index for index in (distinct.tolist() if by_hash else range(len(keys))) if keys[index] not in taken]
@@ -259,7 +307,10 @@ def _hold_out(
         f"{'' if ended else 'first '}{len(keys):,} samples of the stream"
     )
     notes = [note, AUGMENTED_TEST_NOTE] if drops_test else [note]
-    if is_changed and not keeps_order and roles:
+    may_leak = is_checked and varies and by_hash and not keeps_order and not held_keys.issubset(later)
+    if may_leak and _changes_order(stream, limit) and shuffles_changed_copies(stream, held_keys, limit):
+        notes.append(_refuse_changed_copies(config))
+    elif is_changed and not keeps_order and roles:
         notes += _check_order(stream, config) if ended and by_hash else [_BY_INDEX_NOTE]
     count = max(len(roles), sum(key in held_keys for key in keys))
     indices = frozenset(() if recur else roles)
@@ -270,9 +321,20 @@ def _check_order(stream: UserStream, config: CustomData) -> list[str]:
     """Refuse a stream of augmented samples whose targets show that it shuffles them. Return notes otherwise."""
     first, second = (hash_targets(stream, SCANNED_SAMPLES + 1, number) for number in (0, 1))
     if is_shuffled(first, second, SCANNED_SAMPLES):
-        fault = "data: the stream both shuffles and augments, so training meets the samples that are held out from it"
-        return [refuse_overlap(config, fault, "return streams for valid and test, or set data.validation: 0")]
+        return [_refuse_changed_copies(config)]
     return [] if first == second and len(set(first)) > 1 else [_BY_INDEX_NOTE]
+
+
+def _changes_order(stream: UserStream, limit: int) -> bool:
+    """Return whether a stream that may end within `limit` samples begins its second pass with other targets."""
+    if (stream.declared_length() or 0) > limit:
+        return False
+    return hash_targets(stream, HEAD_SAMPLES) != hash_targets(stream, HEAD_SAMPLES, 1)
+
+
+def _refuse_changed_copies(config: CustomData) -> str:
+    fault = "data: the stream both shuffles and augments, so training meets the samples that are held out from it"
+    return refuse_overlap(config, fault, "return streams for valid and test, or set data.validation and data.test to 0")
 
 
 def _count_training_samples(stream: UserStream, config: CustomData, held: _HeldOut, limits: ReadLimits) -> int:

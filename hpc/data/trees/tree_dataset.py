@@ -41,7 +41,13 @@ from structlearn.hpc.data.trees.batcher import Batcher, given_targets, input_sha
 from structlearn.hpc.data.trees.pair_samples import PairSamples, unmatched_classes
 from structlearn.hpc.data.trees.part_collates import SOFT_LABELS_KEY, load_collate, with_part_collates
 from structlearn.hpc.data.trees.stream import StreamSamples, StreamStart, UserStream, is_stream
-from structlearn.hpc.data.trees.stream_split import ReadLimits, read_evaluation_stream
+from structlearn.hpc.data.trees.stream_split import (
+    MAX_EVALUATION_SAMPLES,
+    WHOLE_STREAMS_KEY,
+    ReadLimits,
+    read_evaluation_stream,
+    refuse_sorted_start,
+)
 from structlearn.hpc.data.trees.target_guess import are_class_numbers, likely_task
 from structlearn.hpc.data.trees.targets import (
     RENUMBERED_KEY,
@@ -131,6 +137,9 @@ def read_trees(
             parts[part] = replace(opened, batcher=batcher.for_part(part))
     train = parts["train"]
     by_index = {part: each for part, each in parts.items() if isinstance(each, TreeSamples)}  # only training may not be
+    if encoding.task == "classification" and not prior.resumed:
+        for each in by_index.values():
+            refuse_sorted_start(each, limits.evaluation_samples)
     samples = StreamSamples(train, 1) if isinstance(train, UserStream) else train  # the split finds its length
     notes += encoding.notes + (_SOFT_SCORES_NOTE,) * (
         config.convert_targets and _have_soft_labels(trials["train"], encoding.task)
@@ -250,10 +259,13 @@ def _open_parts(
     evaluated = {part: each for part, each in parts.items() if part != "train"}
     for each in evaluated.values():
         batcher.reader.call(partial(_try_first_sample, each))
+    by_length = not prior.has_begun_without(WHOLE_STREAMS_KEY)
     for part, each in evaluated.items():
         if isinstance(each, UserStream):
-            parts[part], more = read_evaluation_stream(each, limits.evaluation_samples)
-            notes += more
+            samples, more = read_evaluation_stream(each, limits.evaluation_samples, by_length=by_length)
+            parts[part], notes = samples, notes + more
+            if limits.evaluation_samples is None and len(samples) > MAX_EVALUATION_SAMPLES:
+                details = {**details, WHOLE_STREAMS_KEY: True}
     return parts, notes, details
 
 
