@@ -59,6 +59,7 @@ from structlearn.hpc.data.plain_notes import byte_notes
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PretrainedData, PriorTraining
 from structlearn.hpc.data.reading.lazy_rows import Rows
 from structlearn.hpc.data.sample_identity import with_checksums
+from structlearn.hpc.data.sample_probes import has_trained_inputs
 from structlearn.hpc.data.split_overlap import mark_shared_samples
 from structlearn.hpc.data.standardization import TargetScaler, configured_mean_std, loss_targets, mean_std
 from structlearn.hpc.data.text_overlap import check_text_overlap
@@ -130,6 +131,9 @@ def load_dataset(
     dataset = replace(dataset, keys=source.keys, test_sets=source.test_sets)
     if isinstance(config, CustomData):
         dataset = with_checksums(_with_other_shapes(dataset))
+    if not prior.resumed:
+        for earlier in prior.sources:
+            dataset = _check_probes(dataset, config, earlier)
     if pretrained is not None:
         if not prior.resumed:
             _refuse_unknown_split(dataset, config, pretrained)
@@ -183,6 +187,22 @@ def _with_other_shapes(dataset: DataSet) -> DataSet:
         if name not in dataset.test_sets:
             reshaped.append(name)
     return replace(dataset, reshaped=tuple(reshaped))
+
+
+def _check_probes(dataset: DataSet, config: DataConfig, earlier: PretrainedData) -> DataSet:
+    """Raise ConfigError for held-out samples that were trained on under other indices, or add a note if allowed."""
+    history, held = earlier.history, (dataset.valid, dataset.test, *dataset.test_sets.values())
+    if history is None or not (len(history.probes) or isinstance(config, CustomData)):
+        return dataset
+    is_unchanged = earlier.metadata["split"].get("checksum") == dataset.fingerprint()
+    if is_unchanged or not any(has_trained_inputs(history, part) for part in held):
+        return dataset
+    fault = (
+        f"{earlier.key}: {earlier.source} was trained on samples that this run would score. Those of a large Dataset "
+        f"are known only by their indices, which have changed"
+    )
+    note = refuse_overlap(config, fault, "give a Subset of the earlier Dataset, or new samples for valid and test")
+    return replace(dataset, notes=(*dataset.notes, note))
 
 
 def _refuse_unknown_split(dataset: DataSet, config: DataConfig, pretrained: PretrainedData) -> None:

@@ -153,7 +153,7 @@ class PriorTraining:
         outputs: the number of the model's outputs, if it is known before the data are read.
         recorded: ``DataSet.metadata`` that the run has stored, whose collate functions, pixel ranges and decimal
             mark hold, as do its columns and what it has left out of its splits.
-        teachers: the data of the runs that teach it.
+        teachers: the data of the runs that teach it, or from which its given model was loaded.
     """
 
     pretrained: PretrainedData | None = None

@@ -1,7 +1,7 @@
 """The record of which samples a model's weights were trained, validated and tested on."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
@@ -35,14 +35,18 @@ class SampleHistory:
             samples that earlier runs trained these weights on.
         roles: the :class:`SampleRole` of each.
         count: number of samples of the last run.
+        probes: hashes of some inputs that were trained on, of those whose keys stand for their indices.
     """
 
     keys: Keys
     roles: Roles
     count: int
+    probes: Keys = field(default_factory=lambda: np.empty(0, np.uint64))
 
     @classmethod
-    def from_dataset(cls, dataset: DataSet, earlier: Iterable[SampleHistory] = ()) -> SampleHistory:
+    def from_dataset(
+        cls, dataset: DataSet, earlier: Iterable[SampleHistory] = (), probes: Keys | None = None
+    ) -> SampleHistory:
         """Return the history of a model that is trained on a data set, after weights or teachers with `earlier`."""
         split = dataset.split
         assert split is not None
@@ -51,14 +55,16 @@ class SampleHistory:
             rows = slice(index.start, index.stop) if isinstance(index, range) else index
             keys[rows] = sample_keys(part) if dataset.keys is None else dataset.keys[rows]
             roles[rows] = role
+        probes = np.empty(0, np.uint64) if probes is None else probes
         for history in earlier:
+            probes = np.union1d(probes, history.probes)
             own = roles[: split.samples]
             was_trained = history.roles_of(keys[: split.samples]) == SampleRole.TRAIN
             own[(own != SampleRole.UNUSED) & was_trained] = SampleRole.TRAIN
             others = np.setdiff1d(history.keys[history.roles == SampleRole.TRAIN], keys[roles == SampleRole.TRAIN])
             keys = np.concatenate([keys, others])
             roles = np.concatenate([roles, np.full(len(others), SampleRole.TRAIN, np.uint8)])
-        return cls(keys, roles, split.samples)
+        return cls(keys, roles, split.samples, probes)
 
     def roles_of(self, keys: Keys) -> Roles:
         """Return the role that each of these samples had.

@@ -1,6 +1,7 @@
 """Turn values that hold objects into an ordinary configuration, and the functions that its names stand for."""
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -12,11 +13,13 @@ from structlearn.hpc.config.python_values import GivenObject, convert_argument, 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import COLLATE_KEYS, CustomData
 from structlearn.hpc.data.data_object import has_own_generator, name_data
+from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.methods.model_object import architecture_checksum, check_model_object, model_builder
+from structlearn.hpc.methods.pretrained.model_origin import find_origins
 from structlearn.hpc.run_folder import has_results
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.hpc.runtime.object_names import DATA_NAME, OBJECT_PREFIX
+from structlearn.hpc.runtime.object_names import DATA_NAME, OBJECT_PREFIX, ORIGINS_NAME
 from structlearn.hpc.task.given_modules import check_apart_from_model, copy_given_module
 from structlearn.structure.surgery import deep_copy
 
@@ -33,6 +36,8 @@ def resolve_objects(values: dict[str, Any]) -> ObjectRun:
     """Name the objects in the values, in place, and resolve these. Raises ConfigError."""
     objects: dict[str, Any] = {}
     model = None
+    if origins := _loaded_origins(values):
+        objects[ORIGINS_NAME] = origins
     scorers = {key: given.value for key, _, given in find_objects(values) if key in {"loss.name", "task.name"}}
     for key, section, given in list(find_objects(values)):  # first, because a DataLoader brings a collate function
         if key == "data.name" and not given.is_definition:
@@ -58,6 +63,15 @@ def resolve_objects(values: dict[str, Any]) -> ObjectRun:
     if model is not None:
         objects[config.model.name] = model_builder(Path(config.run_dir), model)
     return ObjectRun(config, objects, model)
+
+
+def _loaded_origins(values: dict[str, Any]) -> list[PretrainedData]:
+    """Return the data of the runs that the given model and teachers were loaded from, those of the model first."""
+    origins = list[PretrainedData]()
+    for key, _, given in find_objects(values):
+        if isinstance(given.value, nn.Module) and (key == "model.name" or key.endswith(".teacher")):
+            origins += [replace(origin, key=key.removesuffix(".name")) for origin in find_origins(given.value)]
+    return sorted(origins, key=lambda origin: origin.key)
 
 
 def _begun_config(config: Config) -> Config | None:

@@ -48,6 +48,7 @@ from structlearn.hpc.methods.model_check import check_added_norms, check_model, 
 from structlearn.hpc.methods.optim.parameter_groups import UserParameters, divide_parameters
 from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.brief_training import optimizer_for_weights
+from structlearn.hpc.methods.pretrained.model_origin import check_origins
 from structlearn.hpc.methods.pretrained.pruned_widths import inherit_widths
 from structlearn.hpc.methods.pretrained.teacher import distillation_methods
 from structlearn.hpc.methods.sharded_analysis import ShardedAnalysis, find_model_call
@@ -383,6 +384,7 @@ def _try_model(
     config: Config, dataset: DataSet, model: nn.Module, analysis: ModelAnalysis, comm: Communicator
 ) -> tuple[bool, ModelCall, Tensor | None]:
     """Return whether a new model fails on the example, how it takes a batch, and the probe of its code."""
+    check_origins(config, dataset, model, "model.weights")
     example = dataset.example
     prepare_local_passes(config, model, comm.size)
     analysis.begin(model, example)

@@ -13,6 +13,8 @@ from typing import Any, Final
 
 OBJECT_PREFIX: Final = "__object__:"
 DATA_NAME: Final = f"{OBJECT_PREFIX}data"
+ORIGINS_NAME: Final = f"{OBJECT_PREFIX}.origins"
+"""Stands for the data of the runs from which a given model or teacher was loaded."""
 MAX_RUNS_WITH_DATA: Final = 8
 """Only the latest runs keep their data alive, so that a loop over data sets does not fill the memory."""
 

@@ -282,7 +282,7 @@ def _trained_on(split: ScoredSplit) -> np.ndarray[Any, np.dtype[np.bool_]]:
         keys = sample_keys(split.samples)  # many inputs are equal, so only their order shows the run's own data
         if len(keys) == history.count and 2 * int((keys == history.keys[: history.count]).sum()) > len(keys):
             return np.equal(history.roles[: history.count], SampleRole.TRAIN)
-    return split.network.trained_on(split.samples)
+    return split.trained_mask()
 
 
 def _sample_digest(split: ScoredSplit) -> bytes:

@@ -1,5 +1,6 @@
 """``structlearn.load``: the final model of a finished run, for use in Python."""
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +11,13 @@ from structlearn.folding.output_rescaling import rescale_by_hook, rescale_output
 from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.data.channels_first import MOVED_KEY
+from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run
+from structlearn.hpc.methods.pretrained.data_inheritance import load_history
+from structlearn.hpc.methods.pretrained.model_origin import mark_origin
 from structlearn.hpc.runtime.console import print_notice
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.training.model_export import finish_export
 from structlearn.training.plain import export_or_warn
@@ -31,6 +36,9 @@ def load(run_dir: str | Path, model: nn.Module | None = None, *, size: float | s
     `(x - model.input_mean) / model.input_std`. If it has numbered the classes, output `i` is `model.class_labels[i]`.
     With `data.contrast_norm`, `zca` or `augment.crop`, give it `model.prepare_images(x)`, which also
     scales. :func:`predict` does all that itself.
+
+    The model remembers which samples it was trained on. A run that gets it or some of its layers, as the model or as a
+    teacher, follows that split, as under `model.weights`. Copies remember them too, but state dicts and files do not.
 
     Nothing is unpickled. But any `module:function` that the run's `config.yaml` names may be imported and called with
     its options, so **read that file before you load a stranger's run**.
@@ -76,6 +84,10 @@ def load(run_dir: str | Path, model: nn.Module | None = None, *, size: float | s
         print_notice(f"{run_dir}: the model is above its budget, because the run has ended before its last cut")
     if steps := _attach_preprocessing(final, finished):
         print_notice(f"{run_dir}: {'; '.join(steps)}. structlearn.predict takes and returns values as in the data")
+    history = None
+    with suppress(RunError):  # the model works without the list of its samples
+        history = load_history(expand_user_path(run_dir))
+    mark_origin(final, PretrainedData(str(run_dir), finished.data, history))
     final.eval()
     return final
 

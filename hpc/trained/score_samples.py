@@ -98,7 +98,7 @@ def without_training_samples(splits: Sequence[ScoredSplit]) -> list[ScoredSplit]
     """
     kept = []
     for split in splits:
-        trained = None if split.is_held_out else split.network.trained_on(split.samples)
+        trained = None if split.is_held_out else split.trained_mask()
         if trained is None or not trained.any():
             kept.append(split)
             continue

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 
@@ -25,13 +26,15 @@ from structlearn.hpc.data.dataset import SET_PREFIX, DataSet, PartName, RawDatas
 from structlearn.hpc.data.image_preprocessing import ImageSteps, sample_shape
 from structlearn.hpc.data.input_conversion import input_converter, trained_input_range
 from structlearn.hpc.data.other_shapes import check_given_inputs, check_target_shape, pair_shapes
+from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.data.reading.lazy_rows import map_rows
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
+from structlearn.hpc.data.sample_probes import has_trained_inputs
 from structlearn.hpc.data.scored_samples import scored_samples_checksum
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.batcher import is_tensor_pair
 from structlearn.hpc.data.trees.stream import StreamSamples
-from structlearn.hpc.data.trees.stream_split import read_evaluation_stream
+from structlearn.hpc.data.trees.stream_split import read_evaluation_stream, refuse_sorted_start
 from structlearn.hpc.images.file_scan import format_some
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -97,6 +100,19 @@ class ScoredSplit:
         index = order[np.searchsorted(self.positions, positions, sorter=order)]
         config = self.config.without_carry()
         return replace(self, samples=self.samples.select(torch.from_numpy(index)), config=config, positions=positions)
+
+    def trained_mask(self) -> npt.NDArray[np.bool_]:
+        """Return which samples of other data were trained on. Raises ConfigError if some were, but not known which."""
+        trained, history = self.network.trained_on(self.samples), self.network.history
+        if history is None or trained.all():
+            return trained
+        if has_trained_inputs(history, self.at(self.positions[~trained]).samples):
+            fault = (
+                f"data: some of these {self.name} samples were trained on, and cannot be left out, since those of a "
+                f"large Dataset are known only by their indices"
+            )
+            print_notice(refuse_overlap(self.config, fault, "give other samples, or a Subset of the run's Dataset"))
+        return trained
 
     def batches(self) -> Iterator[Batch]:
         """Yield the batches, with targets as the loss takes them."""
@@ -279,10 +295,12 @@ def _knows_pixel_range(network: TrainedModel) -> bool:
 
 
 def _all_samples(source: RawDataset, network: TrainedModel) -> Samples:
-    """Return the samples of data without held-out parts; of a stream, the first ones."""
+    """Return the samples of data without held-out parts; of a stream, as many as are kept of one."""
     if not isinstance(source.train, StreamSamples):
         return source.train
     samples, notes = read_evaluation_stream(source.train.stream, network.config.evaluation.samples)
+    if source.task == "classification":
+        refuse_sorted_start(samples, network.config.evaluation.samples)
     for note in notes:
         print_notice(note)
     return samples

@@ -69,8 +69,10 @@ class BuiltinModel:
     - **The split.** Earlier validation and test samples stay held out, whatever the `seed`, also through a chain of
       runs. Trained samples are never held out, so a split may be smaller than its fraction. Samples are recognized by a
       hash of their inputs; edited ones by position if their number is unchanged; those of a `Dataset` above 20,000
-      samples or 2^26 values by index. A custom data function is called with the earlier seed. An exported file has no
-      hashes: with other data, the run warns that it cannot tell which samples were trained on.
+      samples or 2^26 values by index. Up to 4,096 of these are also hashed, and the run stops if they show that the
+      indices have changed; so remove samples with a `Subset`. Random augmentations can hide such a change. A custom
+      data function is called with the earlier seed. An exported file has no hashes: with other data, the run warns that
+      it cannot tell which samples were trained on.
     - **The position in the order of the samples**, by `data.continue_order`.
     - **The input scaling**, unless `normalize` gives other fixed numbers than its default, the inputs have another
       shape, or unnamed inputs differ in magnitude by more than 20 times.

@@ -211,7 +211,8 @@ def _history_to_arrays(history: SampleHistory | None) -> dict[str, Any]:
 def _history_from_arrays(arrays: Mapping[str, Any], prefix: str = "") -> SampleHistory | None:
     if f"{prefix}keys" not in arrays:
         return None
-    return SampleHistory(arrays[f"{prefix}keys"], arrays[f"{prefix}roles"], int(arrays[f"{prefix}count"]))
+    probes = arrays.get(f"{prefix}probes", np.empty(0, np.uint64))
+    return SampleHistory(arrays[f"{prefix}keys"], arrays[f"{prefix}roles"], int(arrays[f"{prefix}count"]), probes)
 
 
 def _write_npz(path: Path, arrays: Mapping[str, Any]) -> None:

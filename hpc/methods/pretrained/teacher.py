@@ -22,6 +22,7 @@ from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run
 from structlearn.hpc.methods.pretrained.data_inheritance import sample_history
+from structlearn.hpc.methods.pretrained.model_origin import check_origins
 from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.methods.method import Method
@@ -81,6 +82,7 @@ def distillation_methods(config: Config, dataset: DataSet, comm: Communicator) -
         with preserve_rng_state(current_device()):
             if names_function(given):
                 teacher = _from_function(key, given, dataset, config.seed)
+                check_origins(config, dataset, teacher, key)
             else:
                 teacher = _from_run(key, given, dataset)
         state = without_unstorable_metadata(teacher.state_dict())
