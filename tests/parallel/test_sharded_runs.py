@@ -352,6 +352,12 @@ class Cases:
         run = self.resumes_exactly(exchange=LOCAL_SGD | {"compress": "int8", "delay": 0}, **BUDGET)
         self.assert_close(run, self.run("exact", 2, exchange=LOCAL_SGD, **BUDGET).train(), 2e-3)
 
+    def corrected_local_sgd(self):
+        section = {"name": "persyn", "tau": 1, "compress": "int8", "correction": True}
+        run = self.resumes_exactly(exchange=section, **BUDGET)
+        values = run.parts.exchange.state_dict()["of_shard"]["correction"]["values"]
+        assert values.any()
+
     def powersgd(self):
         run = self.resumes_exactly(exchange={"name": "sync", "compress": "powersgd"}, **AUTO, **BUDGET)
         exact = self.run("exact", 2, **AUTO, **BUDGET).train()
@@ -383,6 +389,7 @@ class Cases:
         pytest.param("pretrained_transformer never_whole", id="transformer"),
         pytest.param("analyzed_once", id="analysis"),
         pytest.param("local_sgd local_sgd_with_other_shards compressed_local_sgd powersgd divergence", id="groups"),
+        pytest.param("corrected_local_sgd", id="correction"),
     ],
 )
 def test_sharded_runs(cases, ranks, tmp_path):

@@ -86,6 +86,12 @@ class CorrectedExchange(Exchange):
         if self.correction is not None and "correction" in state:
             self.correction.load_state_dict(state["correction"])
 
+    def abandon_communication(self) -> None:
+        """Also stop driving the correction's round. The survivors start a new correction."""
+        if self.correction is not None:
+            self.correction.remove_hooks()
+        super().abandon_communication()
+
     def close(self) -> None:
         """Also shut the correction down. Collective."""
         if self.correction is not None:

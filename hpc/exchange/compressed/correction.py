@@ -19,9 +19,10 @@ The rounds are independent of the exchange of the weights, and have their own gr
 
 Until a :class:`SkewProbe` has found a skew, its measurements take the place of the rounds.
 
-Rejected: learning c_i from the exchange's moves of the weights. That needs hardly any bytes, but it starts slowly, and
-lost up to nine points on eight simulated ranks. Also rejected: correcting the steps, which leaves their mean as it was;
-and sending signs of the gradients, which diverged.
+Rejected, after single runs on simulated ranks: learning c_i from the exchange's moves of the weights, which needs
+hardly any bytes, but starts slowly; a round in every fourth step, which lost 1.2 points more on eight ranks; correcting
+the steps, which leaves their mean as it was; and signs of the gradients, which can diverge.
+Error feedback gained nothing.
 """
 
 import logging
@@ -253,7 +254,7 @@ class GradientCorrection:
 
     def restructure(self, carry: CutTransform) -> None:
         """Apply the last round, and prune the correction. The same map on all ranks keeps their sum at zero."""
-        self._remove_hooks()
+        self.remove_hooks()
         if self._probe is not None:
             self._probe.restart()
         if (before := self._built_estimate) is not None:
@@ -293,8 +294,9 @@ class GradientCorrection:
         """Shut down, and remove the hooks from the model. Collective; asynchronous ranks have quiesced before."""
         if not self._is_asynchronous:
             self._complete_transfer()
-        self._remove_hooks()
+        self.remove_hooks()
 
-    def _remove_hooks(self) -> None:
+    def remove_hooks(self) -> None:
+        """Remove the hooks by which backward passes drive a round. The next round adds them again."""
         while self._hooks:
             self._hooks.pop().remove()

@@ -80,6 +80,29 @@ def a_script_may_synchronize_while_only_one_rank_has_seen_a_transfer_end():
         torch.testing.assert_close(through_nccl, trained_weight())
 
 
+def the_correction_is_that_of_mpi_and_no_step_waits_for_the_device():
+    def trained_weight(*, may_wait):
+        torch.manual_seed(WORLD.rank)
+        run = structlearn.prepare(nn.Linear(300, 4, device=DEVICE), methods.local_sgd(), deadline_s=120)
+        optimizer = run.optimizer(torch.optim.SGD, lr=0.001)
+        inputs, targets = torch.randn(8, 300, device=DEVICE), torch.randint(4, (8,), device=DEVICE)
+        for step in range(30):
+            with host_waits() as waits:
+                optimizer.zero_grad()
+                run.loss(run.model(inputs), targets).backward()
+                optimizer.step()
+            assert may_wait or step < 2 or not waits, (step, waits)
+            if step == 15:  # the probe's sample reaches the host during the next passes, which are short here
+                torch.cuda.synchronize(DEVICE)
+        assert run.state_dict()["exchange"]["group"]["strategy"]["correction"]["values"].any()
+        run.finish()
+        return run.model.weight
+
+    through_nccl = trained_weight(may_wait=False)
+    with patch.object(torch.distributed, "is_nccl_available", return_value=False):
+        torch.testing.assert_close(through_nccl, trained_weight(may_wait=True))
+
+
 def loads_open_no_group_and_finish_closes_all():
     with spy(TorchGroup, "watch") as opened, spy(TorchGroup, "close") as closed:
         run, train = user_loop(methods.local_sgd(tau=2, compress="int8"))
@@ -152,6 +175,7 @@ BODIES = (
     a_script_without_set_device_uses_only_the_gpu_of_its_model,
     a_script_may_make_its_gpu_the_default_device,
     a_script_may_synchronize_while_only_one_rank_has_seen_a_transfer_end,
+    the_correction_is_that_of_mpi_and_no_step_waits_for_the_device,
     loads_open_no_group_and_finish_closes_all,
     a_step_with_a_weighted_loss_and_extra_sums_does_not_wait_for_the_device,
     sync_batch_norm_equals_one_rank_and_with_nccl_does_not_wait_for_the_device,

@@ -104,7 +104,7 @@ def body_ranks_may_take_any_number_of_steps_and_cast_their_models():
 
 
 def body_the_averages_of_ranks_with_opposite_data_stay_together():
-    for exchange in (m.local_sgd(), m.gossip(progress="inline"))[: len(EXCHANGES)]:
+    for exchange in (m.local_sgd(correction=False), m.gossip(progress="inline", correction=False))[: len(EXCHANGES)]:
         with script():
             torch.manual_seed(0)
             model = nn.Linear(1, 256)

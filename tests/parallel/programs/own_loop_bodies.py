@@ -398,6 +398,27 @@ def body_the_state_dicts_of_model_and_optimizer_resume_between_cuts():
         assert accuracy(run.model) > 0.6, method
 
 
+def body_skewed_labels_are_learned_also_with_uneven_steps():
+    """Each rank has one class. Rank 0 waits for the evaluation while the others take more steps."""
+    for method in [m.local_sgd(), m.local_sgd(tau=2, compress="sign"), *(GOSSIP[2:] if WORLD.has_channels else [])]:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(6, 24), nn.ReLU(), nn.Linear(24, 3))
+        run = structlearn.prepare(model, method, example=batch(0)[0], seed=1, deadline_s=DEADLINE_S)
+        optimizer = run.optimizer()
+        for step in range(120 + 3 * RANK):
+            x, y = batch(step, size=64)
+            run.loss(run.model(x[y == RANK]), y[y == RANK]).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if step % 10 == 9 and step < 120:
+                with run.consensus():  # so that no asynchronous rank ends long before the others
+                    pass
+        with run.consensus():
+            assert accuracy(run.model) > 0.9, method
+        assert "values" in run.state_dict()["exchange"]["group"]["strategy"]["correction"], method
+        run.finish()
+
+
 if __name__ == "__main__":
     for name in sys.argv[2:] or [each for each in globals() if each.startswith("body_")]:
         try:

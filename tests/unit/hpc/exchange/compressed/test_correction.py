@@ -2,6 +2,7 @@
 
 import copy
 import random
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -186,6 +187,15 @@ def test_ranks_train_on_beside_one_that_takes_no_step(name):
     assert ranks.steps == [0, 10, 10]
     assert not ranks.corrections.any()  # the round that it has not joined counts on no rank
     assert ranks.train(6).corrections.any()
+
+
+def test_after_a_rank_loss_no_backward_pass_polls_the_abandoned_round():
+    ranks = Ranks("gossip", 2, skewed).train(3)
+    ranks.on_all(lambda rank, exchange: exchange.resume(0, ranks.steps[rank]))
+    ranks.step(0)
+    ranks.exchanges[0].abandon_communication()
+    with patch.object(channel.Rows, "done", side_effect=ConnectionError):
+        ranks.models[0](torch.ones(20, device=DEVICE)).sum().backward()
 
 
 @pytest.mark.parametrize(
