@@ -14,7 +14,8 @@ NAVIGATION = {
     "Guides": tuple(
         f"guides/{name}"
         for name in (
-            *("paper", "tuning", "pretraining", "decentralized", "studies", "sweeps", "editing-code", "analysis"),
+            *("paper", "tuning", "pretraining", "decentralized", "simulations"),
+            *("studies", "sweeps", "editing-code", "analysis"),
             *("custom-code", "custom-optimizer", "custom-exchange"),
             *("your-data", "fine-tune", "regularize", "smaller-model", "use-a-model"),
             *("own-loop", "prune-in-loop", "prepare", "trainer", "script"),
