@@ -100,6 +100,10 @@ class Sites(nn.ModuleList):
         self._call = 0
         self._terms: dict[int, Tensor] = {}
 
+    def forward(self, outputs: Any) -> Any:
+        """Return the input: a Sequential calls all its modules, and the sites of its functions become the last."""
+        return outputs
+
     def see(self, y: Tensor, *, overwritten: bool, watching: Context | None = None) -> Tensor:
         """Compute the term for the rectifier's input y, and return the input to use instead.
 

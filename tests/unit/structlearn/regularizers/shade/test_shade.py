@@ -348,6 +348,14 @@ def test_functions_are_watched_as_modules_are():
     assert torch.equal(net[0].weight.grad, other.layers[0].weight.grad)
 
 
+def test_functions_are_watched_in_the_blocks_of_a_sequential():
+    block, x = Functions(), drawn(0, 8, 1, 6, 6).float()
+    net = nn.Sequential(copy.deepcopy(block))
+    alone, inside = (Shade(each, x[:2], strength=0.5) for each in (block, net))
+    assert torch.equal(net(x), block(x))
+    assert inside.loss().item() == alone.loss().item()
+
+
 def test_a_forward_pass_that_fails_leaves_no_mode_behind():
     net = Functions()
     shade = Shade(net, torch.randn(2, 1, 6, 6), strength=1.0)
