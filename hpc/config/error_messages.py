@@ -86,9 +86,7 @@ def _format_problem(problem: Any, key: str, owner: Any, leaf: str, *, takes_auto
         case "union_tag_invalid":
             return _bad_choice_message(key, owner, problem["input"])
         case "literal_error":
-            allowed = [word.strip("' ") for word in problem["ctx"]["expected"].replace(" or ", ", ").split(",")]
-            or_each = ", or {LAYER: factor, ...}" if leaf == "factors" and key.startswith("penalties") else ""
-            message = f"got {given}{_suggest_names(str(problem['input']), allowed)}{or_each}"
+            message = f"got {given}{_literal_advice(problem, key, leaf)}"
         case "missing" | "missing_argument":
             message = f"missing, and it has no default{_needed_by(owner)}; give it a value"
         case "dataclass_type" | "tuple_type" if (form := _expected_form(problem, key, known)) is not None:
@@ -154,6 +152,15 @@ def _keys_in_sections(word: str) -> list[str]:
         if any(leaf in getattr(kind, "__dataclass_fields__", ()) for kind in section_types(hint)):
             keys.append(f"{section}.{leaf}")
     return keys if len(keys) <= _MAX_SUGGESTIONS else []
+
+
+def _literal_advice(problem: Any, key: str, leaf: str) -> str:
+    """Return advice for a value that is none of a key's words."""
+    if key == "compute.precision" and problem["input"] == "float64":
+        return "; leave the key out, and give a model of your own with float64 parameters"
+    allowed = [word.strip("' ") for word in problem["ctx"]["expected"].replace(" or ", ", ").split(",")]
+    or_each = ", or {LAYER: factor, ...}" if leaf == "factors" and key.startswith("penalties") else ""
+    return f"{_suggest_names(str(problem['input']), allowed)}{or_each}"
 
 
 def _number_advice(given: str) -> str:
