@@ -185,7 +185,7 @@ class ReferenceOutputs:
         with use_buffer_copies(model):
             seed_generators(model, seed)
             outputs = (call or self._call)(model, given)
-        return [tensor for tensor in iter_tensors(outputs) if tensor.numel()]
+        return [tensor.detach() for tensor in iter_tensors(outputs) if tensor.numel()]
 
 
 def take_samples[T](inputs: T, chosen: slice) -> T:
