@@ -41,6 +41,7 @@ from structlearn.initialisation.residual_scaling import unfold_residuals
 from structlearn.models.activations import activation_layer
 from structlearn.rebuild.transformers_models import disable_hub_kernels
 from structlearn.structure import Cut, Plan, Structure
+from structlearn.torch_utils.example_inputs import detect_need_of_gradients
 from structlearn.torch_utils.restore_state import current_device, preserve_rng_state, restore_modes, seed_generators
 from structlearn.torch_utils.seeding import seed_for
 from structlearn.torch_utils.train_eval_modes import eval_modules
@@ -236,7 +237,13 @@ def _build_custom(config: CustomModel, data: DataSizes) -> nn.Module:
 def narrow_model(model: nn.Module, inputs: Any, widths: Mapping[str, int]) -> None:
     """Keep the first units of the coupled sets that are named, so that the weights of a pruned model fit."""
     if widths:
-        apply_saved_plan(Structure(model, inputs), first_units(widths))
+        apply_saved_plan(structure_before_methods(model, inputs), first_units(widths))
+
+
+def structure_before_methods(model: nn.Module, inputs: Any) -> Structure:
+    """Trace a new model, which may differentiate in its forward pass."""
+    detect_need_of_gradients(model, inputs)
+    return Structure(model, inputs)
 
 
 def first_units(widths: Mapping[str, int]) -> Plan:

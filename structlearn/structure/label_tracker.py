@@ -13,6 +13,7 @@ import numpy as np
 from torch import Tensor
 
 from structlearn.structure.reasons import Reason
+from structlearn.torch_utils.recomputation import is_recomputing
 
 Labels = np.ndarray[Any, np.dtype[np.int64]]
 """One number for each entry of an axis."""
@@ -239,13 +240,14 @@ class LabelTracker:
     def mark(self, labels: Labels | None, role: Role) -> None:
         """Assign a role to the parameter axes that these labels were created for.
 
-        If an axis gets several roles (tied weights), "in" takes precedence over "out".
+        If an axis gets several roles (tied weights), "in" takes precedence over "out". A derivative in the forward pass
+        uses each weight transposed, which changes no role.
         """
         if labels is None or not self.starts:
             return
         for key in self.owning_axes(labels):
             before = self.roles.get(key)
-            if before is None or _ROLE_PRIORITY[role] > _ROLE_PRIORITY[before]:
+            if before is None or (_ROLE_PRIORITY[role] > _ROLE_PRIORITY[before] and not is_recomputing()):
                 self.roles[key] = role
 
     def owning_axes(self, labels: Labels) -> list[tuple[str, int]]:

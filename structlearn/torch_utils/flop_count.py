@@ -104,7 +104,8 @@ def count_flops(model: nn.Module, example: Example) -> int:
 
     Matrix products, convolutions, attention and FFTs count, also those of derivatives that the forward pass takes. A
     multiplication with its addition is two FLOPs, and eight in a product of complex matrices. An FFT of N points is
-    5 N log2(N), and half of that for a real signal. The model's state and all random generators are left as they were.
+    5 N log2(N), and half of that for a real signal. A complex convolution is three real ones, as torch computes it.
+    The model's state and all random generators are left as they were.
 
     The result does not depend on the size of the batch. Work on all pairs of samples, such as a similarity matrix,
     and work that a batch needs only once, such as encoding class prototypes, count as in a batch of one.

@@ -12,7 +12,13 @@ from torch import Tensor, nn
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.methods.build_model import WIDTHS_KEY, apply_saved_plan, first_units, pretrained_path
+from structlearn.hpc.methods.build_model import (
+    WIDTHS_KEY,
+    apply_saved_plan,
+    first_units,
+    pretrained_path,
+    structure_before_methods,
+)
 from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights, without_added_norms
 from structlearn.hpc.run_folder import WIDTHS_FILE
 from structlearn.hpc.runtime.path_checks import path_exists
@@ -40,7 +46,9 @@ def inherit_widths(
         comm: the ranks.
         analysis: traces the model.
     """
-    trace = partial(analysis.structure, "structure before narrowing", model, partial(Structure, model, inputs))
+    trace = partial(
+        analysis.structure, "structure before narrowing", model, partial(structure_before_methods, model, inputs)
+    )
     path, widths = Path(config.run_dir, WIDTHS_FILE), dict[str, int]()
     if pretrained is not None and _may_be_narrower(pretrained):
         saved_weights = pretrained.tensors[0]

@@ -78,7 +78,7 @@ PROBLEMS = {
 def train(run_dir, build, task, samples, **keys):
     keys = {"epochs": 3, "optimizer": {"name": "adam", "lr": 0.01}} | keys
     data = {"name": {"train": samples[:64], "valid": samples[64:]}, "batch_size": 8}
-    model = f"{__name__}:{build.__name__}"
+    model = {"name": f"{__name__}:{build.__name__}"} | keys.pop("model", {})
     return structlearn.train(model=model, task=task(), data=data, run_dir=run_dir, progress="none", **keys)
 
 
@@ -98,6 +98,32 @@ def test_a_method_trains_with_a_task_and_loads_without_it(tmp_path, problem, met
     assert width == 16 if method == "shade" else width <= 8
     assert summary["flops"] == width * unit_flops
     assert len(layers_of(model, nn.BatchNorm1d)) == (method == "scalp" and problem == "rollout")
+
+
+def test_a_pruned_force_field_is_pruned_further(tmp_path):
+    train(tmp_path / "half", Field, FieldForces, CLUSTERS, **METHODS["budget"])
+    keys = {"model": {"weights": str(tmp_path / "half")}, "pruning": {"name": "budget", "flops": 0.5, "multiple_of": 1}}
+    train(tmp_path / "quarter", Field, FieldForces, CLUSTERS, **keys)
+    assert structlearn.load(tmp_path / "quarter").energy[0].weight.shape == (4, 3)
+
+
+class WithInputs(Field):
+    @torch.enable_grad()
+    def forward(self, x):
+        x = x.detach().requires_grad_()
+        return self.energy(x), x
+
+
+@torch.enable_grad()
+def force_loss(outputs, forces):
+    return (torch.autograd.grad(outputs[0].sum(), outputs[1], create_graph=True)[0] + forces).square().mean()
+
+
+def test_a_custom_loss_that_differentiates_gets_no_batch_norm(tmp_path):
+    data = START[:, 0, :3], -START[:, 0, :3]
+    keys = {"loss": force_loss, "pruning": "scala", "epochs": 1, "progress": "none"}
+    structlearn.train(model=f"{__name__}:WithInputs", data=data, run_dir=tmp_path, **keys)
+    assert not layers_of(structlearn.load(tmp_path), nn.BatchNorm1d)
 
 
 class Noisy:

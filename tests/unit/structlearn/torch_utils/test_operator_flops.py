@@ -6,6 +6,7 @@ from torch import fft, nn
 
 import structlearn
 from structlearn import methods
+from structlearn.structure import Structure
 from structlearn.torch_utils.flop_count import count_flops, flops_by_module
 from structlearn.torch_utils.weight_count import count_weights
 
@@ -66,6 +67,16 @@ class Field(nn.Module):
 
 class FieldWithGradients(Field):
     forward = torch.enable_grad()(Field.forward)
+
+
+def test_a_complex_convolution_is_three_real_ones():
+    assert count_flops(nn.Conv1d(2, 3, 1, dtype=torch.cfloat), torch.ones(1, 2, 5, dtype=torch.cfloat)) == 3 * 2 * 30
+
+
+def test_a_derivative_leaves_the_units_of_an_energy_as_they_are():
+    field, x = FieldWithGradients(), torch.ones(2, 3)
+    found = [(axis.tensor.removeprefix("energy."), axis.axis, axis.role) for axis in Structure(field, x).axes]
+    assert found == [(axis.tensor, axis.axis, axis.role) for axis in Structure(field.energy, x).axes]
 
 
 def test_a_derivative_counts_for_the_layer_that_it_passes():
