@@ -50,7 +50,7 @@ def mark_shared_samples(source: RawDataset, config: DataConfig, prior: PriorTrai
     """
     parts = [part for part in (source.train, source.valid, source.test) if part]
     may_probe = not (prior.has_begun_without(COPIES_KEY) and prior.has_begun_without(READ_OVERLAP_KEY))
-    reads_all = may_probe and _probe_finds_copies(parts)
+    reads_all = may_probe and _probe_finds_copies([*parts, *source.test_sets.values()])
     keys_of: _KeysOf = cache(_hash_inputs if reads_all else sample_keys)
     source = _mark_overlap(source, config, prior, keys_of)
     if not _looks_for_copies(config, prior):
@@ -84,7 +84,7 @@ def _hash_inputs(part: Samples) -> Keys:
 def _mark_overlap(source: RawDataset, config: DataConfig, prior: PriorTraining, keys_of: _KeysOf) -> RawDataset:
     """Return a dataset with its ``overlap``. At least half of the training samples remain."""
     given = {"test": source.test, "valid": source.valid if config.validation else None}
-    parts = {name: part for name, part in given.items() if part}
+    parts = {name: part for name, part in [*given.items(), *source.test_sets.items()] if part}
     train = source.train
     left_out, notes, details = np.empty(0, np.int64), list[str](), dict(source.details)
     for name, part in parts.items():
