@@ -33,7 +33,6 @@ from structlearn.hpc.data.custom.arrays import (
 )
 from structlearn.hpc.data.custom.class_names import encode_classes
 from structlearn.hpc.data.custom.hdf5_gaps import check_hdf5_complete
-from structlearn.hpc.data.custom.named_sets import are_named_sets, name_sets
 from structlearn.hpc.data.custom.stored_arrays import convert_rows, is_stored, slow_storage_notes
 from structlearn.hpc.data.custom.target_encoding import (
     SOFT_LABELS_NOTE,
@@ -45,6 +44,7 @@ from structlearn.hpc.data.custom.target_encoding import (
 )
 from structlearn.hpc.data.dataset import PartName, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
+from structlearn.hpc.data.named_sets import are_named_sets, name_sets
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.reading.dataset_epochs import rewind_epochs
 from structlearn.hpc.data.reading.lazy_rows import Rows, map_rows, row_blocks

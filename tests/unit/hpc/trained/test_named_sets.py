@@ -15,7 +15,7 @@ from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import resolve_run_config
-from structlearn.hpc.data.custom.named_sets import are_named_sets
+from structlearn.hpc.data.named_sets import are_named_sets
 from structlearn.hpc.run import train_run
 from structlearn.hpc.run_folder import is_resumable
 from structlearn.hpc.runtime.stop_signals import StopRequest
