@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -45,7 +45,6 @@ from structlearn.rebuild.pruned_shape import restore_uncut
 from structlearn.rebuild.transformers_models import disable_hub_kernels
 from structlearn.regularizers.self_distillation import find_self_distillation
 from structlearn.sharding.blocks import choose_sharded_blocks
-from structlearn.sharding.model_shards import ModelShards
 from structlearn.sparse import Sparsifier
 from structlearn.sparse.sparsifier import reset_optimizer_state
 from structlearn.structure import Cut, Plan, Structure
@@ -77,6 +76,9 @@ from structlearn.training.strength_knobs import find_knobs
 from structlearn.training.training_inputs import TrainingInputs
 from structlearn.training.weight_knobs import find_weight_knobs
 from structlearn.training.wrappers import ModelWrappers
+
+if TYPE_CHECKING:  # FSDP takes a second to import
+    from structlearn.sharding.model_shards import ModelShards
 
 
 def _with_declaration(setting: Setting, methods: Sequence[Method]) -> Setting:
@@ -112,7 +114,7 @@ class TrainingCore:
     pruner: BasePruner | None = None
     sparsifier: Sparsifier | None = None
     """The masks, and what each level has kept, if a method prunes single weights."""
-    shards: ModelShards | None = None
+    shards: "ModelShards | None" = None
     """Set before :meth:`begin`, which then shards the model, once the pruner has traced it on the host."""
     analysis: ModelAnalysis = ModelAnalysis()
     """Makes the trial passes of :meth:`begin`."""
