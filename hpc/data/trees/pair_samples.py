@@ -179,14 +179,17 @@ class PairSamples(TreeSamples):
     def _read_blocks(self, numbers: Sequence[int]) -> Iterator[tuple[Tensor, list[Any]]]:
         """Yield what :meth:`read_pair` gives for some samples, as batches of inputs with a list of their targets.
 
-        Small samples that draw no random numbers are seeded and converted together. Others come one at a time.
+        Small samples that draw no random numbers are seeded and converted together. Others come one at a time, as
+        do those with masks.
         """
         rest = numbers
         if self.generators is None:
             rest, (first, has_drawn) = numbers[1:], self._fetch_together(numbers[:1])
-            inputs, target = self._to_pair(numbers[0], first[0]) if first else self.read_pair(numbers[0])
+            is_unseeded = bool(first) and not has_drawn
+            inputs, target = self._to_pair(numbers[0], first[0]) if is_unseeded else self.read_pair(numbers[0])
             yield inputs, [target]
-            if rest and not has_drawn and count_bytes((inputs, target)) <= _SMALL_SAMPLE_BYTES:
+            is_mask = getattr(target, "ndim", 0) > 1
+            if rest and is_unseeded and not is_mask and count_bytes((inputs, target)) <= _SMALL_SAMPLE_BYTES:
                 samples, has_drawn = self._fetch_together(rest)
                 if samples and not has_drawn:
                     yield from self._to_blocks(rest, samples)
