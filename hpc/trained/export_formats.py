@@ -38,7 +38,7 @@ replaces them only if none has changed.
 | `targets` | of a regression: the `mean` and `std` by which training standardized them |
 | `target_axis` | present with `data.channel_axis`: the axis of the targets' fields, or `none` |
 | `has_missing_targets` | present if rows of the table lack some of their targets |
-| `split` | how the samples were split: `samples`, `seed`, `data_seed`, any `test_seed`, and whether the split is `inherited` |
+| `split` | how the samples were split: `samples`, `seed`, `data_seed`, any `test_seed`, and if it is `inherited` |
 | `order` | for each order of the samples, the pass and the number of its samples at which training ended |
 | `constant` | the score of the best constant prediction |
 

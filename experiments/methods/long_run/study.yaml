@@ -6,6 +6,7 @@ model: {name: mlp, widths: [32, 32]}
 evaluation: {every_epochs: 5, batch_size: 4096}
 sweep:
   seeds: 3
+  test_seed: null   # as in the stored results
   variants:
     AdamW:
       optimizer: {name: adamw, decay: weights, clip_norm: 1}
