@@ -20,9 +20,13 @@ class ExchangeReplicas(RankProcesses):
         self._exchange = exchange
         self.replicated = exchange.replicated
         self.has_other_weights = exchange.has_other_weights
-        self.mixing_steps = exchange.mixing_steps
         self.has_server = exchange.num_workers < exchange.comm.size
         self.divides_work = exchange.sends_whole_gradients and exchange.comm.size > 1
+
+    @property
+    def mixing_steps(self) -> float:
+        """Those of the exchange, which may change them during training."""
+        return self._exchange.mixing_steps
 
     @property
     def in_step(self) -> Replicas:

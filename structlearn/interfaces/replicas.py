@@ -28,8 +28,6 @@ class Replicas(Collectives):
     """Whether all ranks hold the same model after every step."""
     has_other_weights = False
     """Whether training depends on weights that differ from this rank's, so that it can restart only at a pause."""
-    mixing_steps = math.inf
-    """The steps in which an exchange averages the weights of ranks that take their own steps; infinite if none does."""
     has_server = False
     """Whether rank 0 is a dedicated parameter server, which takes no steps."""
     divides_work = False
@@ -38,6 +36,11 @@ class Replicas(Collectives):
     def __init__(self, model: nn.Module | None = None) -> None:
         super().__init__(torch.device("cpu"))
         self._model = model
+
+    @property
+    def mixing_steps(self) -> float:
+        """The steps in which an exchange averages the weights of ranks that take their own; infinite if none does."""
+        return math.inf
 
     def _preferred_device(self) -> torch.device:
         return self._device if self._model is None else next(self._model.parameters()).device

@@ -7,6 +7,7 @@ compressed weights, because weights do not compress to one bit; and CHOCO-SGD's 
 with a common clock.
 """
 
+import math
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -197,7 +198,16 @@ class CompressedGossipStrategy(CorrectedExchange, AsynchronousExchange):
         if self._weights is not None:
             self._rounds = Rounds(self._codec, self._weights.blocks)
             self._update_weights([])
+        self._follow_correction()
         super().resume(epoch, step)
+
+    def _follow_correction(self) -> None:
+        """On skewed data, deny `auto` its factor for the ranks, unless all ranks are neighbors.
+
+        In single runs on 8 simulated ranks, the factor cost an MLP 7 points and a CNN 3.6. On 4 it gained that CNN 1.
+        """
+        if self.correction is not None and self.correction.is_on and len(self._neighbors) < self.comm.size - 1:
+            self.mixing_steps = math.inf
 
     def _open_transport(self, options: TransportOptions) -> GossipTransport:
         assert self._weights is not None
@@ -232,6 +242,7 @@ class CompressedGossipStrategy(CorrectedExchange, AsynchronousExchange):
         transport = self._transport
         assert transport is not None
         self._advance_correction(step)
+        self._follow_correction()
         self._step, self._credit = step, self._credit + self._rho
         if self._inline:
             transport.progress()  # what has arrived during this step

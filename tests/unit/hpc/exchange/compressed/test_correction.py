@@ -14,7 +14,9 @@ from structlearn.hpc.config.checks.method_checks import method_problems
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.exchange import PauseSchedule, build_exchange
 from structlearn.hpc.exchange.compressed import mean_transport
+from structlearn.hpc.exchange.exchange_replicas import ExchangeReplicas
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
+from structlearn.schedule_free.rank_factor import choose_rank_factor
 from structlearn.structure import Plan, Structure
 from tests.support import channel
 
@@ -266,6 +268,15 @@ def test_a_probe_switches_it_on_only_if_the_gradients_differ(name):
         for _ in range(4):  # the first pauses come before the slow rank has its window
             ranks.train(18, {1: 0.4})
         assert [each.correction.is_on for each in ranks.exchanges] == [is_on] * 3
+
+
+@pytest.mark.parametrize(("size", "gradient", "has_factor"), [(3, skewed, True), (4, skewed, False), (4, alike, True)])
+def test_corrected_gossip_lets_auto_raise_its_rate_only_if_all_ranks_are_neighbors(size, gradient, has_factor):
+    ranks = Ranks("gossip", size, gradient, knows_shares=False, peers="ring")
+    replicas = ExchangeReplicas(ranks.exchanges[0])
+    assert choose_rank_factor(replicas, None).value > 1
+    ranks.train(20)
+    assert (choose_rank_factor(replicas, None).value > 1) == has_factor
 
 
 def test_equal_data_train_as_without_it_until_they_begin_to_differ():
