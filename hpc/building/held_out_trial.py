@@ -38,7 +38,7 @@ def _score_first_batch(config: Config, dataset: DataSet, samples: Samples, built
     first = samples.select(torch.arange(size, device="cpu"))
     loader = data.build_loader(
         replace(dataset, train=first, valid=first, test=first),
-        replace(config.data, batch_size=size, placement="host", workers=0),  # type: ignore[call-arg]
+        replace(config.data, batch_size=size, placement="host", workers=0),  # type: ignore[arg-type]
         task.device,
         seed=config.seed,
         rank=0,

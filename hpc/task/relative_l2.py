@@ -29,7 +29,8 @@ def relative_l2_sums(outputs: Tensor, targets: Tensor, axis: ChannelAxis) -> Ten
 
 
 def _known_norms(targets: Tensor, axis: ChannelAxis) -> Tensor:
-    return vector_norm(as_fields(targets.masked_fill(targets.isnan(), 0.0), axis), dim=2)
+    norms: Tensor = vector_norm(as_fields(targets.masked_fill(targets.isnan(), 0.0), axis), dim=2)
+    return norms
 
 
 class RelativeL2Loss:
@@ -54,7 +55,7 @@ class RelativeL2Loss:
             )
         predicted = outputs.double() if self._scaler is None else self._scaler.restore(outputs)
         total, count = relative_l2_sums(predicted, self._original(targets), self._axis)
-        return (total / count.clamp(min=1)).to(torch.promote_types(outputs.dtype, torch.float32))
+        return torch.div(total, count.clamp(min=1)).to(torch.promote_types(outputs.dtype, torch.float32))
 
     def count(self, targets: Tensor) -> Tensor:
         """Return the denominator of a batch's mean, float64."""

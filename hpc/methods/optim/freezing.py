@@ -47,7 +47,7 @@ def check_head_is_trained(model: nn.Module, patterns: Collection[str]) -> None:
 
 def describe_frozen(model: nn.Module) -> Iterator[str]:
     """Yield a line about what :func:`freeze_parameters` has frozen, if anything."""
-    if frozen := count_weights(filter(is_left_out, model.parameters())):
+    if frozen := count_weights(each for each in model.parameters() if is_left_out(each)):
         total = count_weights(model.parameters())
         norms = sum(not each.training for each in _norms_by_statistics(model).values())
         statistics = (

@@ -90,7 +90,7 @@ def mean_r2(found: Tensor) -> Tensor:
 def mean_pearson(found: Tensor) -> Tensor:
     """Return the mean correlation coefficient of :func:`moments`."""
     count, _, _, output_spread, target_spread, product, _ = found
-    return (product / (output_spread.sqrt() * target_spread.sqrt()))[count > 0].mean()
+    return torch.div(product, output_spread.sqrt() * target_spread.sqrt())[count > 0].mean()
 
 
 def sums_if_predicted(task: SupervisedTask, sums: Callable[[Predictions], Tensor], batch: Predictions) -> Tensor:
