@@ -181,6 +181,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived | Required, ...]]] = {
         Required("metrics.positive"),
         Derived("model_of_pretrained_weights"),
         Derived("layer_norm_for_partition"),
+        Derived("encode_targets_to_standardize"),
     ),
 }
 """What each set changed from the one before."""

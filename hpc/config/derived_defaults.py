@@ -412,6 +412,13 @@ def standardize_only_for_built_in_code(config: Config, _given: Collection[str]) 
 
 
 @_rule
+def encode_targets_to_standardize(config: Config, given: Collection[str]) -> Mapping[str, Any]:
+    """Let a given `data.standardize_targets: true` reach dicts and streams too (`data.encode_targets`)."""
+    applies = isinstance(config.data, CustomData) and STANDARDIZE_KEY in given and config.data.standardize_targets
+    return {"data.encode_targets": True} if applies and config.task is None else {}
+
+
+@_rule
 def judge_by_custom_loss(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
     """Select a model by its custom `loss` on the validation samples (`monitor`), and not by an accuracy."""
     applies = config.monitor is None and config.data.validation > 0 and config.loss is not None

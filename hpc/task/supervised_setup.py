@@ -67,7 +67,7 @@ def adapt_to_data(
         return _adapt_regression(task, config, dataset, loader, comm) if task.kind == "regression" else task
     if task.reduction is not None:  # that of a built-in loss is known
         return task
-    _refuse_unmasked_loss(config, dataset)
+    _refuse_unmasked_loss(config, dataset, loader)
     output, targets = trial
     targets = _sample_targets(config, dataset, loader) if targets is None else targets
     targets = trial_targets(targets.to(task.device), task.classes)
@@ -117,17 +117,29 @@ def _example_targets(dataset: DataSet, loader: BatchLoader) -> Any:
     return split_batch(loader.first_batch())[1] if known is None else trial_targets(known)
 
 
-def _refuse_unmasked_loss(config: Config, dataset: DataSet) -> None:
-    """Raise ConfigError if one of torch's losses would learn the marks that stand for the empty cells of a table."""
-    if MISSING_TARGETS_KEY in dataset.details and config.loss is not None and config.loss.name.startswith("torch.nn"):
+def _refuse_unmasked_loss(config: Config, dataset: DataSet, loader: BatchLoader) -> None:
+    """Raise ConfigError if one of torch's losses would learn the marks that stand for missing targets."""
+    name = "" if config.loss is None else config.loss.name
+    if not name.startswith("torch.nn") or dataset.task not in {"regression", "multilabel", "custom"}:
+        return
+    if MISSING_TARGETS_KEY in dataset.details or _has_missing_targets(dataset, loader):
         raise ConfigError(
-            f"loss.name: {config.loss.name} does not ignore missing targets, and some rows of the table lack some of "
-            f"theirs; leave the loss out, remove these rows, or write a loss that masks out {_missing_mark(dataset)}"
+            f"loss.name: {name} does not ignore missing targets, and some samples lack some of theirs; leave the loss "
+            f"out, remove these samples, or write a loss that masks out {_missing_mark(dataset)}"
         )
 
 
+def _has_missing_targets(dataset: DataSet, loader: BatchLoader) -> bool:
+    """Return whether one is among the known training targets, or else in the first batch."""
+    known = dataset.train.known_targets()
+    targets = split_batch(loader.first_batch())[1] if known is None else known
+    if not isinstance(targets, Tensor) or not targets.is_floating_point():
+        return False
+    return bool(targets.isnan().any() or (dataset.task == "multilabel" and (targets == IGNORE_INDEX).any()))
+
+
 def _missing_mark(dataset: DataSet) -> str:
-    return "NaN" if dataset.task == "regression" else str(IGNORE_INDEX)
+    return str(IGNORE_INDEX) if dataset.task == "multilabel" else "NaN"
 
 
 def trial_prediction(
@@ -303,7 +315,7 @@ def batch_notes(task: SupervisedTask, dataset: DataSet, loader: BatchLoader) -> 
                 "error; for binary cross-entropy set data.task: multilabel, and for masks segmentation"
             )
     elif task.kind == "multilabel" and task.criterion is not None and (targets == IGNORE_INDEX).any():
-        yield f"loss: it gets the unknown labels as {IGNORE_INDEX}, and must mask them out; those of torch.nn do not"
+        yield f"loss: it gets the unknown labels as {IGNORE_INDEX}, and must mask them out"
     elif (
         task.kind == "sequence"
         and is_stream

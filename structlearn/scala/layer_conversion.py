@@ -204,8 +204,9 @@ class _LayerGraph:
         if found is None and name not in self._known:
             raise ValueError(
                 f"it is not known which activation follows the layer {name}: the forward pass has no graph there (it "
-                f"depends on values, or is torch's own), and none is registered right after the layer; give s2 (2 for "
-                f"ReLU, 1 for none), or make the activation a module and register it after the layer"
+                f"depends on values, or is torch's own), and none is registered right after the layer; make the "
+                f"activation a module and register it after the layer, or give s2 to scala.adopt (2 for ReLU, 1 for "
+                f"none)"
             )
         return 1.0 if found is None else found
 

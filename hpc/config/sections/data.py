@@ -497,9 +497,9 @@ class CustomData(CustomSection, DataSection):
     their channels first. With any number, samples of one axis are scaled per column.
 
     null: statistics are per column (samples with one axis), over all values (two axes), or per channel (the first of
-    three or more axes). A new run is refused if that may mix fields in floats that do not end in a square: if they
-    look like fields by their shape, as (3, 64) and (64, 64, 3) do, and are no pixels; or if the first or last axis has
-    an entry that would vary by less than 0.01 after the scaling.
+    three or more axes). A new run is refused if that may mix fields in floats outside a final square: if they
+    look like fields by their shape, as (3, 64) and (64, 64, 3) do, and are no pixels; or if an axis that may have
+    fields has an entry that would vary by less than 0.01 after the scaling.
     """
     move_channels: MoveChannels = None
     """Whether images that are stored as (height, width, channels), or as (height, width), reach the model as (channels,

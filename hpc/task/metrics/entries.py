@@ -97,7 +97,9 @@ def configured_entry(
 def default_regression_entry(name: str, task: SupervisedTask) -> MetricEntry:
     """Return the entry for one of the metrics that every regression records."""
     sums, finish, join = _SUMMED[name]
-    summed = SummedMetric(partial(regression.sums_if_predicted, task, sums), finish, join)
+    summed = SummedMetric(
+        partial(regression.sums_if_predicted, task, sums), finish, partial(regression.join_if_alike, join)
+    )
     return MetricEntry(name, name, name, lambda _: summed, mode_by_name(name), is_default=True)
 
 

@@ -100,3 +100,8 @@ def sums_if_predicted(task: SupervisedTask, sums: Callable[[Predictions], Tensor
         return sums(batch)
     one = torch.zeros(1, 1, device=task.device)
     return sums(Predictions(one, one, "regression", None)) * math.nan
+
+
+def join_if_alike(join: Callable[[Tensor, Tensor], Tensor], first: Tensor, second: Tensor) -> Tensor:
+    """Return the sums of two batches together; nan if their rows differ in length."""
+    return join(first, second) if first.shape == second.shape else first * math.nan

@@ -14,8 +14,9 @@ from typing import Any, Final
 
 from structlearn.hpc.config.default_sets import FIRST_SET_WITH_SHARED_TEST, VERSION_KEY
 from structlearn.hpc.config.dotted_keys import flatten_keys
-from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.config.sections.data import CustomData, DataConfig
 from structlearn.hpc.config.sections.named_unions import field_types, section_names, section_types
+from structlearn.hpc.config.shared_keys import move_keys_to_options
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.combinations import Combination
@@ -70,8 +71,10 @@ def with_test_seed(values: Mapping[str, Any], chosen: Mapping[str, Any], seed: i
     data = normalize_input(merged).get("data") or {}
     if not isinstance(data, Mapping) or data.get("name") in _NAMES_WITHOUT_KEY:
         return dict(chosen)
-    if flatten_keys(data).keys() & {"test_seed", "options.test_seed"}:  # a function may have such a parameter
+    if flatten_keys(data).keys() & {"test_seed", "options.test_seed"}:
         return dict(chosen)
+    if "options" in move_keys_to_options(CustomData, {"name": data.get("name"), "test_seed": seed}):
+        return dict(chosen)  # the function has such a parameter, so it draws its test split itself
     return {**chosen, "data.test_seed": seed}
 
 

@@ -160,6 +160,27 @@ def test_missing_targets_count_in_neither_the_step_nor_the_scores(form):
     assert [summary["test_loss"], summary["test_mae"]] == pytest.approx(expected, rel=1e-5)
 
 
+def test_the_targets_of_dicts_are_standardized_on_request():
+    inputs = torch.randn(40, 3, generator=torch.Generator().manual_seed(0))
+    summary = train(nn.Linear(3, 3), inputs, 1e6 + inputs, {"standardize_targets": True}, as_dicts)
+    assert summary["test_loss"] < 10
+
+
+def test_a_loss_of_torch_is_refused_on_arrays_with_missing_targets():
+    inputs = torch.randn(40, 3, generator=torch.Generator().manual_seed(0))
+    with pytest.raises(ConfigError, match="masks out NaN"):
+        train(nn.Linear(3, 3), inputs, inputs.where(inputs < 1, torch.nan), loss=nn.MSELoss())
+
+
+def test_rows_of_several_lengths_get_no_default_rmse():
+    rows = [(torch.full((5 + number % 3, 2), number / 40), torch.full((5 + number % 3,), 0.5)) for number in range(40)]
+    data = {"name": rows, "collate": "pad", "batch_size": 1}
+    model = nn.Sequential(nn.Linear(2, 1), nn.Flatten(1))
+    summary = structlearn.train(model=model, data=data, evaluation={"batch_size": 1}, epochs=1, run_dir="run")
+    assert summary["state"] == "done"
+    assert summary.get("test_rmse") is None
+
+
 def write_table(targets):
     columns = torch.cat([NOISE[:, 0], targets], 1).double().numpy()
     frame = pd.DataFrame(columns, columns=["a", "b", "c", "u", "v", "w"])

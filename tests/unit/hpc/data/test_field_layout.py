@@ -69,6 +69,13 @@ def test_a_constant_target_is_not_predicted_on_a_larger_scale_than_its_own():
     assert not scaler.apply(targets)[:, 1:4].any()
 
 
+def test_a_begun_run_keeps_the_deviation_of_a_constant_target():
+    targets = torch.stack([noise().double(), torch.full((20,), 1e-3, dtype=torch.float64)], 1)
+    prior = PriorTraining(resumed=True, recorded={"targets": {"std": [0.5, 1.0]}})
+    scaler = FieldLayout.from_config(CustomData(name="mine:load"), {}, prior).fit_scaler(targets)
+    np.testing.assert_allclose(scaler.std, [targets[:, 0].numpy().std(), 1])
+
+
 @pytest.mark.parametrize(
     "samples",
     [
@@ -79,6 +86,8 @@ def test_a_constant_target_is_not_predicted_on_a_larger_scale_than_its_own():
         noise(3, 32),
         noise(8, 8, 1),
         fields(32).repeat(1, 1, 4),
+        fields(5, 16).movedim(-1, 2),
+        fields(5, 8, 8).movedim(-1, 2),
     ],
     ids=lambda samples: str(tuple(samples.shape[1:])),
 )

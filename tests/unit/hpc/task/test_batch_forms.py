@@ -116,9 +116,15 @@ def test_an_autoencoder_and_a_model_that_shifts_may_have_their_inputs_as_targets
     run.build((TOKENS, TOKENS), model(7, 7))
 
 
+def of_known_labels(outputs, targets):
+    return nn.functional.binary_cross_entropy_with_logits(outputs[targets >= 0], targets[targets >= 0])
+
+
 def test_a_custom_loss_is_told_of_unknown_labels(run):
     samples = X, (X > 0).float().where(X < 1, -100)
-    run.build(samples, nn.Linear(4, 4), data={"task": "multilabel"}, loss={"name": "torch.nn:BCEWithLogitsLoss"})
+    with pytest.raises(ConfigError, match="masks out -100"):
+        run.build(samples, nn.Linear(4, 4), data={"task": "multilabel"}, loss={"name": "torch.nn:BCEWithLogitsLoss"})
+    run.build(samples, nn.Linear(4, 4), data={"task": "multilabel"}, loss={"name": f"{__name__}:of_known_labels"})
     assert any("must mask them out" in each for each in run.notes)
 
 

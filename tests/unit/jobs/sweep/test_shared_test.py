@@ -52,6 +52,15 @@ def inputs_of(part):
     return {float(row[0]) for row in rows}
 
 
+def with_own_test_seed(test_seed=7):
+    return ROWS
+
+
+def test_a_function_keeps_its_own_parameter_of_that_name(tmp_path):
+    for config in expand(tmp_path, TUNED, data={"name": f"{__name__}:with_own_test_seed"}):
+        assert not config.data.options
+
+
 @pytest.fixture
 def lab(tmp_path, monkeypatch):
     return Lab(tmp_path, monkeypatch)
