@@ -57,7 +57,7 @@ def choose_layers(
     model: nn.Module,
     call: ModelCall,
     task: TaskTrial | None,
-    example_batch: Callable[[], Batch],
+    first_batch: Callable[[], Batch],
     device: torch.device,
     comm: Communicator,
 ) -> Setting:
@@ -72,7 +72,7 @@ def choose_layers(
     unfit: tuple[str, ...] = ()
     if adds_batch_norms(config) and not setting.is_pretrained(model):
         run = partial(_run_loss, config, call) if task is None else task.run
-        unfit = layers_unfit_for_batch_norm(model, partial(run, batch=example_batch(), device=device), device)
+        unfit = layers_unfit_for_batch_norm(model, partial(run, batch=first_batch(), device=device), device)
     return replace(setting, without_batch_norm=tuple(comm.all_gather(unfit, "hear where no BatchNorm fits")[0]))
 
 

@@ -193,7 +193,7 @@ def build_run_model(
     def complete_setting(network: nn.Module, setting: Setting) -> Setting:
         return choose_layers(
             replace(setting, inputs=plain[0].example_inputs(example)),
-            config, network, plain[0].call, plain[0].task, partial(_example_batch, dataset, loader), device, comm,
+            config, network, plain[0].call, plain[0].task, loader.first_batch, device, comm,
         )  # fmt: skip
 
     with as_config_errors(methods):

@@ -6,15 +6,16 @@ They are the arguments of the model's first call within the task's loss.
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from structlearn.hpc.data.reading.rng import seeded_beside_readers
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
 from structlearn.tasks.attribute_mover import AttributeMover
-from structlearn.tasks.batch_tree import Batch, map_tensors
+from structlearn.tasks.batch_tree import Batch, iter_tensors, map_tensors
 from structlearn.tasks.stored_batch import from_stored, to_stored
 from structlearn.torch_utils.example_inputs import Example, KeywordArguments
 from structlearn.torch_utils.restore_state import trial_pass
@@ -49,10 +50,12 @@ class TaskTrial:
             AttributeMover().call(self.user, "loss", device, model, copied)
 
     def first_call(self, model: nn.Module, batch: Batch, device: torch.device) -> Example | None:
-        """Return the arguments with which the loss first calls the model; None if it fails, or calls only its parts."""
+        """Return the arguments with which the loss first gives the model samples; None if it fails, or never does."""
         calls: list[Example] = []
 
-        def record(_: nn.Module, positional: tuple[Any, ...], keywords: dict[str, Any]) -> NoReturn:
+        def record(_: nn.Module, positional: tuple[Any, ...], keywords: dict[str, Any]) -> None:
+            if (first := next(iter_tensors((positional, keywords)), None)) is not None and not first.numel():
+                return  # a mask has selected no sample
             calls.append(_as_example(*map_tensors(_plain_copy, (positional, keywords))))
             raise _ModelCalled
 
@@ -62,12 +65,21 @@ class TaskTrial:
         return calls[0] if calls else None
 
     def host_example(self, model: nn.Module, batch: Batch) -> Example | None:
-        """Return :meth:`first_call` for a model on the host. The task may join the batch with tensors on the device."""
+        """Return :meth:`first_call` for a model on the host; None also if a checkpoint could not give it back.
+
+        The task may join the batch with tensors on the device.
+        """
         for device in dict.fromkeys((torch.device("cpu"), self.device)):
             if (found := self.first_call(model, batch, device)) is not None:
                 on_host: Example = map_tensors(Tensor.cpu, found)
-                return on_host
+                return on_host if _is_storable(on_host) else None
         return None
+
+
+def _is_storable(value: Any) -> bool:
+    if isinstance(value, Mapping | tuple | list):
+        return all(map(_is_storable, value.values() if isinstance(value, Mapping) else value))
+    return value is None or (not isinstance(value, np.ndarray) and to_stored(value) is not None)
 
 
 def _plain_copy(tensor: Tensor) -> Tensor:

@@ -261,7 +261,7 @@ class GradientCorrection:
             self._apply_round()
             self._built_estimate = after = _Estimate(self._model, before.weights.after_cut())
             after.values.copy_(after.weights.carry(before.values, before.weights, carry, is_change=True))
-            self._age = 0  # the sum of the gradients starts again
+        self._age = 0  # the sum of the gradients starts again; also on a rank that has had none, to stay in step
 
     def reset(self) -> None:
         """Start again from zero, because the weights have been replaced. Called on all ranks at a pause."""

@@ -100,6 +100,39 @@ def test_a_method_trains_with_a_task_and_loads_without_it(tmp_path, problem, met
     assert len(layers_of(model, nn.BatchNorm1d)) == (method == "scalp" and problem == "rollout")
 
 
+class Bounded(Field):
+    def forward(self, x, bound=torch.tanh):
+        return bound(self.energy(x))
+
+
+class WithFunction:
+    def loss(self, model, batch):
+        return model(batch[0], bound=torch.sigmoid).mean()
+
+
+class OfMarkedPoints:
+    """Only some samples count, and the example has none of them."""
+
+    def loss(self, model, batch):
+        x = batch[0][batch[1] > 0].requires_grad_()
+        loss = model(x).square().sum()
+        return loss + torch.autograd.grad(model(x).sum(), x, create_graph=True)[0].square().sum() if len(x) else loss
+
+
+POINTS = [(x, torch.tensor(float(number % 4 == 3))) for number, x in enumerate(START[:, 0, :3])]
+
+
+def test_a_run_loads_although_its_task_passes_a_function(tmp_path):
+    train(tmp_path, Bounded, WithFunction, POINTS, **METHODS["budget"])
+    assert len(structlearn.load(tmp_path).energy[0].weight) <= 8
+
+
+def test_a_branch_that_the_example_misses_gets_its_flops_and_no_batch_norm(tmp_path):
+    summary = train(tmp_path, energy, OfMarkedPoints, POINTS, pruning={"name": "scala"})
+    assert summary["flops"] == 16 * 2 * (3 + 1)
+    assert not layers_of(structlearn.load(tmp_path), nn.BatchNorm1d)
+
+
 def test_a_pruned_force_field_is_pruned_further(tmp_path):
     train(tmp_path / "half", Field, FieldForces, CLUSTERS, **METHODS["budget"])
     keys = {"model": {"weights": str(tmp_path / "half")}, "pruning": {"name": "budget", "flops": 0.5, "multiple_of": 1}}

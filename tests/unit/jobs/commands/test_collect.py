@@ -408,7 +408,7 @@ def test_a_collecting_that_is_broken_off_leaves_the_file_as_it_was(folder, tmp_p
     with pytest.raises(KeyboardInterrupt):
         collect_sweep(folder.path, out, as_json=False)
     assert out.read_bytes() == before
-    assert sorted(path.name for path in out.parent.iterdir()) == ["all.earlier-1.h5", "all.h5"]
+    assert [path.name for path in out.parent.iterdir()] == ["all.h5"]
 
 
 def test_places_that_cannot_take_the_file(folder, tmp_path) -> None:

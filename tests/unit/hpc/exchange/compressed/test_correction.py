@@ -156,6 +156,13 @@ def test_the_corrections_sum_to_zero_through_pauses_overflows_and_a_cut(name, se
         assert ranks.corrections.sum(0).abs().max() < 1e-5
 
 
+def test_a_cut_keeps_a_rank_without_gradients_in_step():
+    ranks = Ranks("persyn", 3, skewed, tau=8, compress="sign")
+    ranks.exchanges[0].after_backward = lambda: None
+    ranks.train(2).cut()
+    assert len({each.state_dict()["correction"]["age"] for each in ranks.exchanges}) == 1
+
+
 def test_the_gradients_follow_the_formula_up_to_the_rounding_of_four_bits():
     def gradient(rank, step, _weights):
         return noise(rank) + noise(rank, step)
