@@ -19,6 +19,7 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `read_files.json` | the data, weights and teachers that it has read, by key, and relative to that key's path |
 | `widths.json` | if `model.weights` were pruned: their widths; needed to resume |
 | `initial_model.safetensors` | of a model given as an object: its first tensors and layers; needed to resume and load |
+| `loss.json` | of a loss given as an object: its numeric settings, to refuse another in this folder |
 | `analysis.safetensors` | with `compute.shard`: the results of trial passes on the host; safe to delete |
 | `exchange.json` | with `exchange.name: auto` on several ranks: its choice and measurements |
 | `masks/` | in a sparse run: `level-00.safetensors`, ..., with a Boolean tensor for each pruned layer |
@@ -74,6 +75,7 @@ INHERITED_FILE: Final = "inherited.npz"
 ZCA_FILE: Final = "zca.safetensors"
 WIDTHS_FILE: Final = "widths.json"
 MODEL_OBJECT_FILE: Final = "initial_model.safetensors"
+LOSS_SETTINGS_FILE: Final = "loss.json"
 ANALYSIS_FILE: Final = "analysis.safetensors"
 INPUTS_FILE: Final = "inputs.json"
 READ_FILES_FILE: Final = "read_files.json"

@@ -31,6 +31,11 @@ class ObjectRun(NamedTuple):
     objects: dict[str, Any]
     model: nn.Module | None
 
+    @property
+    def loss(self) -> Any:
+        """The loss, if that is an object; otherwise None."""
+        return None if self.config.loss is None else self.objects.get(self.config.loss.name)
+
 
 def resolve_objects(values: dict[str, Any]) -> ObjectRun:
     """Name the objects in the values, in place, and resolve these. Raises ConfigError."""

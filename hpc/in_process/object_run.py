@@ -19,6 +19,7 @@ from structlearn.hpc.config.required_keys import check_required_keys
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.files.run_lock import lock_run_dir
+from structlearn.hpc.in_process.loss_settings import check_loss_settings, save_loss_settings
 from structlearn.hpc.in_process.object_config import ObjectRun, resolve_objects
 from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.methods.model_object import save_model_object
@@ -49,6 +50,7 @@ def train_objects(values: dict[str, Any], progress: str, check_start: Callable[[
     with _ONE_RUN, torch.random.fork_rng(gpus), preserve_python_rng_state(), torch.inference_mode(mode=False):
         run = resolve_objects(values)
         run_dir = Path(run.config.run_dir)
+        check_loss_settings(run.loss, run_dir)
         with using_objects(run.objects):
             if not check_start(run.config):
                 return run_dir
@@ -73,6 +75,8 @@ def _train(run: ObjectRun, stop: StopRequest, progress: str) -> None:
             if run.model is not None and not is_resumable(run_dir):
                 will_be_pruned = config.pruning.name != "none" or config.sparsity is not None
                 save_model_object(run.model, run_dir, will_be_pruned=will_be_pruned)
+            if run.loss is not None and not is_resumable(run_dir):
+                save_loss_settings(run.loss, run_dir)
             train_run(config, comm, stop, progress=progress, score_result=score_result)
         except KeyboardInterrupt:
             stopped = RunError("interrupted, without a new checkpoint; make the same call again to continue")

@@ -158,6 +158,22 @@ def test_logits_between_zero_and_one_are_no_probabilities():
     assert ends_in_probabilities(model[:2](X).T, lambda: model[:2](X).T)
 
 
+class Pinball(nn.Module):
+    def __init__(self, quantile):
+        super().__init__()
+        self.quantile = quantile
+
+    def forward(self, outputs, targets):
+        return torch.maximum(self.quantile * (targets - outputs), (1 - self.quantile) * (outputs - targets)).mean()
+
+
+def test_a_loss_with_another_setting_does_not_get_the_result_of_a_finished_run():
+    summary = train(nn.Linear(4, 1), Pinball(0.5), X[:, :1])
+    with pytest.raises(ConfigError, match=r"quantile is 0\.95"):
+        train(nn.Linear(4, 1), Pinball(0.95), X[:, :1])
+    assert train(nn.Linear(4, 1), Pinball(0.5), X[:, :1])["test_loss"] == summary["test_loss"]
+
+
 def test_the_ignored_class_reaches_the_loss_and_stays_out_of_the_accuracy():
     targets, loss = CLASSES.masked_fill(X[:, 3] > 0.5, 255), nn.CrossEntropyLoss(ignore_index=255)
     summary, labelled = train(nn.Linear(4, 3), loss, targets), targets[TEST] != 255
