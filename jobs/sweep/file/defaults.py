@@ -39,13 +39,20 @@ def load_defaults_version(folder: Path) -> int | None:
         raise ConfigError(f"{folder / DEFAULTS_FILE}: {VERSION_KEY}: got {version}; {error}") from None
 
 
-def find_begun_version(folder: Path) -> int:
-    """Return a sweep's set of defaults. If its number is not stored, one of its runs has it."""
+def find_begun_version(folder: Path, unknown: int | None = None) -> int:
+    """Return a sweep's set of defaults. If its number is not stored, one of its runs has it.
+
+    Args:
+        folder: the sweep's folder.
+        unknown: the result if it has the folders of runs, but none of them says; None: the latest set.
+    """
     if version := load_defaults_version(folder):
         return version
-    some_run = next(folder.glob(f"{'[0-9a-f]' * 12}/{CONFIG_FILE}"), None)
-    begun = some_run and load_frozen_config(some_run.parent)
-    return begun.defaults_version if begun else latest_defaults_version()
+    run_id = "[0-9a-f]" * 12
+    some_run = next(folder.glob(f"{run_id}/{CONFIG_FILE}"), None)
+    if begun := some_run and load_frozen_config(some_run.parent):
+        return begun.defaults_version
+    return unknown if unknown is not None and any(folder.glob(run_id)) else latest_defaults_version()
 
 
 def load_default_keys(folder: Path) -> dict[str, int]:

@@ -47,7 +47,7 @@ def choose_test_seed(
             return {_SWEEP_KEY: 0}
         if _chooses_across_seeds(sweep, searches, list_combinations):
             given = normalize_input({key: value for key, value in typed.items() if key == VERSION_KEY}).get(VERSION_KEY)
-            version = given if isinstance(given, int) else find_begun_version(folder)
+            version = given if isinstance(given, int) else find_begun_version(folder, unknown=1)
             return {_SWEEP_KEY: 0} if version >= FIRST_SET_WITH_SHARED_TEST else {}
     return {}
 
