@@ -9,6 +9,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,7 +18,6 @@ import torch
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.required_keys import check_required_keys
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.files.run_lock import lock_run_dir
 from structlearn.hpc.in_process.loss_settings import check_loss_settings, save_loss_settings
 from structlearn.hpc.in_process.object_config import ObjectRun, resolve_objects
@@ -26,6 +26,7 @@ from structlearn.hpc.methods.model_object import save_model_object
 from structlearn.hpc.recovery.abort import abort_all_ranks
 from structlearn.hpc.recovery.foreign_errors import is_caused_by_stop, shorten_error
 from structlearn.hpc.recovery.stack_sampler import sampling_stack
+from structlearn.hpc.reporting.reporter import Reporter
 from structlearn.hpc.run import train_run
 from structlearn.hpc.run_folder import is_resumable
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
@@ -55,9 +56,6 @@ def train_objects(values: dict[str, Any], progress: str, check_start: Callable[[
             if not check_start(run.config):
                 return run_dir
             check_required_keys(run.config, values)
-            # The run may load its own model, to score the whole splits or named test sets.
-            if run.config.evaluation.samples or isinstance(run.config.data, CustomData):
-                remember_objects(run_dir, run.objects)
             with _preserve_torch_settings(run.config), _deferring_signals() as stop:
                 _train(run, stop, progress)
     remember_objects(run_dir, run.objects)
@@ -66,6 +64,12 @@ def train_objects(values: dict[str, Any], progress: str, check_start: Callable[[
     elif stop.requested:
         raise KeyboardInterrupt(f"the run in {run_dir} has stopped; make the same call again to resume")
     return run_dir
+
+
+def _score_result(run: ObjectRun, reporter: Reporter) -> bool:
+    """Score the whole splits or named test sets, for which the run loads its own model."""
+    remember_objects(Path(run.config.run_dir), run.objects)
+    return score_result(reporter)
 
 
 def _train(run: ObjectRun, stop: StopRequest, progress: str) -> None:
@@ -77,7 +81,7 @@ def _train(run: ObjectRun, stop: StopRequest, progress: str) -> None:
                 save_model_object(run.model, run_dir, will_be_pruned=will_be_pruned)
             if run.loss is not None and not is_resumable(run_dir):
                 save_loss_settings(run.loss, run_dir)
-            train_run(config, comm, stop, progress=progress, score_result=score_result)
+            train_run(config, comm, stop, progress=progress, score_result=partial(_score_result, run))
         except KeyboardInterrupt:
             stopped = RunError("interrupted, without a new checkpoint; make the same call again to continue")
             stopped.exit_code = EXIT_STOPPED

@@ -303,12 +303,13 @@ class Cases:
     def pretrained_transformer(self):
         from safetensors.torch import save_model
 
-        first, path = self.run("first", 1, **TEXTS).train(), str(self.folder / "weights.safetensors")
+        texts = TEXTS | {"epochs": 3}  # without the copies of held-out texts, an epoch has two steps
+        first, path = self.run("first", 1, **texts).train(), str(self.folder / "weights.safetensors")
         if self.comm.rank == 0:
             save_model(first.parts.model, path)
         self.comm.barrier("save the weights")
         model = TEXTS["model"] | {"weights": path}
-        run = self.equals_unsharded(2, 2e-4, **TEXTS | {"model": model}, pruning=BUDGET["pruning"] | {"until_step": 4})
+        run = self.equals_unsharded(2, 2e-4, **texts | {"model": model}, pruning=BUDGET["pruning"] | {"until_step": 4})
         assert run.parts.training.pruner.merges
 
     def never_whole(self):
