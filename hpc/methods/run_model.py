@@ -89,7 +89,6 @@ from structlearn.tasks.model_call import ModelCall
 from structlearn.torch_utils.example_inputs import Example
 from structlearn.torch_utils.restore_state import preserve_rng_state, seed_generators, trial_pass
 from structlearn.torch_utils.seeding import seed_for
-from structlearn.torch_utils.shards import has_shards
 from structlearn.torch_utils.weight_count import count_weights
 from structlearn.training.core import TrainingCore
 from structlearn.training.model_analysis import ModelAnalysis
@@ -139,7 +138,7 @@ class _PlainModel(NamedTuple):
         if self.task is None or self.task_inputs is None:
             return self.call.inputs(batch)
         device = next(model.parameters()).device
-        found = None if has_shards(model) else self.task.first_call(model, batch, device)  # FSDP must see a pass end
+        found = self.task.first_call(model, batch, device)
         return map_tensors(lambda tensor: tensor.to(device), self.task_inputs) if found is None else found
 
     def typical_inputs(self, model: nn.Module, loader: BatchLoader, *, on_host: bool) -> Any:
@@ -326,6 +325,8 @@ def _try_task(
         seed_generators(device, seed_for(config.seed, "forward", rank))
         user = call_user_function("task", config.task, {})
     task = TaskTrial(user.to(device) if isinstance(user, nn.Module) else user, device, config.compute.deadline_s)
+    if config.compute.shard > 1:  # one call would not show which weights the task uses outside their layers
+        return task, None
     return task, task.host_example(model, _example_batch(dataset, loader))
 
 
