@@ -89,6 +89,7 @@ from structlearn.tasks.model_call import ModelCall
 from structlearn.torch_utils.example_inputs import Example
 from structlearn.torch_utils.restore_state import preserve_rng_state, seed_generators, trial_pass
 from structlearn.torch_utils.seeding import seed_for
+from structlearn.torch_utils.shards import has_shards
 from structlearn.torch_utils.weight_count import count_weights
 from structlearn.training.core import TrainingCore
 from structlearn.training.model_analysis import ModelAnalysis
@@ -138,7 +139,7 @@ class _PlainModel(NamedTuple):
         if self.task is None or self.task_inputs is None:
             return self.call.inputs(batch)
         device = next(model.parameters()).device
-        found = self.task.first_call(model, batch, device)
+        found = None if has_shards(model) else self.task.first_call(model, batch, device)  # FSDP must see a pass end
         return map_tensors(lambda tensor: tensor.to(device), self.task_inputs) if found is None else found
 
     def typical_inputs(self, model: nn.Module, loader: BatchLoader, *, on_host: bool) -> Any:
@@ -192,7 +193,7 @@ def build_run_model(
 
     def complete_setting(network: nn.Module, setting: Setting) -> Setting:
         return choose_layers(
-            replace(setting, inputs=plain[0].example_inputs(example)),
+            replace(setting, inputs=plain[0].example_inputs(example), has_task=config.task is not None),
             config, network, plain[0].call, plain[0].task, loader.first_batch, device, comm,
         )  # fmt: skip
 
@@ -325,8 +326,6 @@ def _try_task(
         seed_generators(device, seed_for(config.seed, "forward", rank))
         user = call_user_function("task", config.task, {})
     task = TaskTrial(user.to(device) if isinstance(user, nn.Module) else user, device, config.compute.deadline_s)
-    if config.compute.shard > 1:  # one call would not show which weights the task uses outside their layers
-        return task, None
     return task, task.host_example(model, _example_batch(dataset, loader))
 
 

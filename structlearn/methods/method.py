@@ -93,6 +93,8 @@ class Setting:
     """For a pruner: returns the FLOPs of each module of a model; None: a plain forward pass counts them."""
     without_batch_norm: tuple[str, ...] | None = None
     """The layers after which a scaling adds no BatchNorm; None: the example shows them."""
+    has_task: bool = False
+    """Whether a custom task calls the model, and so may use its weights in ways that `inputs` do not show."""
     skips_1d_and_3d_heads: bool = False
     """Whether Alrao passes over a Conv1d or Conv3d in its search for the output layer, as a stored run may have."""
 

@@ -54,8 +54,11 @@ class _ParameterUses(TorchFunctionMode):
         return bool(used) and all(module in modules for modules in used)
 
 
-def choose_sharded_blocks(model: nn.Module, arguments: tuple[Any, ...]) -> list[nn.Module]:
-    """Return submodules that are gathered one after the other. Tied weights and all others stay with the model."""
+def choose_sharded_blocks(model: nn.Module, arguments: tuple[Any, ...], *, has_task: bool = False) -> list[nn.Module]:
+    """Return submodules that are gathered one after the other. Tied weights and all others stay with the model.
+
+    A task may use weights outside the forward pass, so with one, only the entries of lists of layers are taken.
+    """
     uses = _ParameterUses()
     with ExitStack() as stack, trial_pass(model), torch.no_grad():
         for module in model.modules():
@@ -66,6 +69,11 @@ def choose_sharded_blocks(model: nn.Module, arguments: tuple[Any, ...]) -> list[
                 call_with_arguments(model, arguments)
         except Exception:  # noqa: BLE001  only a custom task can call it, or only on a GPU
             uses.around = _guess_uses(model)
+        if has_task:
+            listed = _guess_uses(model)
+            uses.around = {
+                parameter: around & listed.get(parameter, set()) for parameter, around in uses.around.items()
+            }
         for name, parameter in model.named_parameters():  # before the trial's changes are undone
             if parameter.numel() and parameter.data_ptr() in uses.written:
                 raise CannotShardError(f"its forward pass changes {name}, which would be lost with the gathered copy")

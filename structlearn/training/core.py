@@ -250,7 +250,7 @@ class TrainingCore:
     def _choose_sharded_blocks(self) -> list[str]:
         arguments = example_arguments(self.model, self.analysis.shortened(self.example_on_device()))
         names = {module: name for name, module in self.model.named_modules()}
-        return [names[block] for block in choose_sharded_blocks(self.model, arguments)]
+        return [names[block] for block in choose_sharded_blocks(self.model, arguments, has_task=self.setting.has_task)]
 
     @property
     def awaits_example(self) -> bool:

@@ -150,8 +150,7 @@ class TaskSection(CustomSection):
     - After a change of the number of ranks, all get the state of rank 0.
     - The parameters of a task that is an `nn.Module` are trained with the model's, as those of a loss are.
     - Methods that trace the model, such as `budget`, ScaLP and SHADE, take their example from the first call of `model`
-      within `loss`, and the FLOPs are those of that call. SHADE's term is that of the last call. With
-      `compute.shard`, they take the batch's inputs.
+      within `loss`, and the FLOPs are those of that call. SHADE's term is that of the last call.
     - A task excludes the key `loss`, Alrao, regularizers that change the targets, and sparsity scores that need data.
     """
 
