@@ -30,6 +30,7 @@ TEXTS = {
     "model": {"name": "test_sharded_runs:gpt2"},
     "data": {"name": "tasks:texts", "collate": "tasks:pad", "batch_size": 2},
     "accumulate": 2,
+    "epochs": 3,  # without the copies of held-out texts, an epoch has two steps
 }
 LOCAL_SGD = {"name": "persyn", "tau": 3, "consensus_every": 2}
 
@@ -303,13 +304,12 @@ class Cases:
     def pretrained_transformer(self):
         from safetensors.torch import save_model
 
-        texts = TEXTS | {"epochs": 3}  # without the copies of held-out texts, an epoch has two steps
-        first, path = self.run("first", 1, **texts).train(), str(self.folder / "weights.safetensors")
+        first, path = self.run("first", 1, **TEXTS).train(), str(self.folder / "weights.safetensors")
         if self.comm.rank == 0:
             save_model(first.parts.model, path)
         self.comm.barrier("save the weights")
         model = TEXTS["model"] | {"weights": path}
-        run = self.equals_unsharded(2, 2e-4, **texts | {"model": model}, pruning=BUDGET["pruning"] | {"until_step": 4})
+        run = self.equals_unsharded(2, 2e-4, **TEXTS | {"model": model}, pruning=BUDGET["pruning"] | {"until_step": 4})
         assert run.parts.training.pruner.merges
 
     def never_whole(self):
