@@ -25,7 +25,7 @@ class ExchangeReplicas(RankProcesses):
 
     @property
     def mixing_steps(self) -> float:
-        """Those of the exchange, which may change them during training."""
+        """The steps in which the exchange averages the weights. It may change them during training."""
         return self._exchange.mixing_steps
 
     @property

@@ -51,7 +51,7 @@ class TaskData(NamedTuple):
     outputs: int
     """Number of classes or targets; 0: as many as the model has."""
     scaler: TargetScaler | None = None
-    """By which regression targets were standardized."""
+    """The scaler that has standardized the regression targets."""
     batch: Callable[[], Batch] | None = None
     """Returns a batch on the device, the same on all ranks; None if none is needed, or the task only predicts."""
     has_soft_labels: bool = False

@@ -29,7 +29,7 @@ _LONG_SAMPLES_AT_ONCE: Final = 3
 """A training step on a single sequence holds as many tensors of the size of its logits."""
 _MANY_CLASSES: Final = 1024
 _CLASS_STRIDE: Final = 17
-"""Of at least `_MANY_CLASSES`, only every so many are compared for long sequences that are run together."""
+"""The distance between the logits that are compared in a batch of long sequences, from `_MANY_CLASSES` on."""
 
 
 def is_unmodified(module: nn.Module) -> bool:
