@@ -1,4 +1,9 @@
-"""What the records say of the ranks' own models: how far apart they were, and how they scored at the end."""
+"""What the records say of the ranks' own models: how far apart they were, and how they scored at the end.
+
+Each rank is scored with its own BatchNorm statistics, after the last step's exchange and before the final average. If
+one rank has diverged, its run has no mean or worst score. A dedicated parameter server is no model, and the shards of
+one model count once.
+"""
 
 from typing import Final
 

@@ -1,4 +1,9 @@
-"""How long a baseline must train to end with a score, judged from its finished runs of several lengths."""
+"""How long a baseline must train to end with a score, judged from its finished runs of several lengths.
+
+If the loss is a power law with an exponent of 0.3, the error of the interpolation is at most 0.03 % for lengths that
+double, and 0.3 % for lengths that are four times apart. With only two lengths, the cubic is a straight line, which
+overstates a speed-up by up to 2 % or 7 %.
+"""
 
 import math
 from collections.abc import Sequence

@@ -2,6 +2,9 @@
 
 The training and `structlearn evaluate` record both facts. A score that lacks them, as a script's does, is
 compared with no other.
+
+Only the split of the shown score counts, and rows are compared at the seeds that they share, since a seed may draw the
+split. `hpc/data/scored_samples.py` says which samples count as the same.
 """
 
 import json

@@ -1,4 +1,10 @@
-"""Checksums of the samples that a score is computed on, by which tables find rows that cannot be compared."""
+"""Checksums of the samples that a score is computed on, by which tables find rows that cannot be compared.
+
+The samples of a table are the same if they have the same row numbers in a file with the same content. Other samples are
+compared by their inputs before `normalize` and `augment`, and not by their targets. So an image file is the same at any
+size and crop, while a transform in the user's own data makes other samples. Of a large Dataset, only the indices and
+its first sample count, and of a large corpus only evenly spaced windows.
+"""
 
 import hashlib
 from collections.abc import Mapping

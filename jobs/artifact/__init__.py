@@ -31,4 +31,15 @@ replaced runs and runs that halving has paused are only in the records.
 | a file that a run has found beside such a path | beside its new place, below the folder that holds all splits |
 | a user, host or account in a warning or in such a name; an e-mail address | `anonymous` |
 | the value of a key, option or variable with a name such as `api_key`, `password` or `HF_TOKEN` | `anonymous` |
+
+The code is without data, secrets and sweep files, even if `code.include` names them. A small text or JSON file stays
+only if a run has read it, or if it is a README, a license or a list of requirements. The code may have 10,000 files and
+100 MB in all. After `--no-code-copy`, it has the files that are still unchanged.
+
+The README lists the files that the runs have read. Of a custom data function, these are the paths in its options and
+the files that it has opened beside them with `open`. Of a script, they are the paths in its configuration and the
+project's files that it has read.
+
+`paper`, `report` and `analysis.load` read the zip file itself. `submit --only variant=NAME` needs only the data and
+modules of that row.
 """

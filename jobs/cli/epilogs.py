@@ -255,6 +255,8 @@ Student's 95 % interval. `better` and `worse` stand where `paper` has a star: th
 correction. Exactly equal differences are `unclear`, as is the lead of a setting that alone failed to learn at a seed;
 only the csv file has that word, and the page gives the reason. The interval covers only the variation between seeds,
 assumes that it is roughly normal, and is not corrected for multiple comparisons.
+Without `--baseline`, settings are compared with the best one by validation. `--rows` and `--score` shape only the
+results, the differences and the speed-ups.
 
 Effects: each is the share of the variance of the settings' ranks that a key explains alone (a
 first-order Sobol index). `matters` means that the share exceeds
@@ -294,12 +296,19 @@ leave several settings for a cell, it has the best by validation, which the appe
 score to choose by. Each data set has its own columns. The figure has a line for each row, and a panel for each data set
 and each value of `--columns`. A script's key such as `dataset`, `task` or `env` separates data sets; for another key,
 give `--columns`.
+Keys that change the data, such as `data.partition`, are never chosen by validation: each value gets a column. A list
+such as `regularizers` stands for the names of its entries, as in `--only regularizers=dropout`.
 
 Baseline: with `--baseline variant=AdamW`, `differences.tex` has each row's scores minus the baseline's, paired by seed,
 with 95 % intervals. A star is significant after Holm's correction for the whole table. `speedup.tex` has the baseline's
 cost to its own final validation score, over each row's cost to that score. It compares rising fits of the curves, and
 stops short of their noise. `--x` chooses the cost, by default steps. With several columns, the last is their geometric
 mean. Both have a csv file. If several rows match, the best by validation is the baseline of its column.
+
+CSV files: `differences.csv` and `speedup.csv` have a line for each `setting` and `column`, with the `score`, the
+`baseline`, and the interval from `low` to `high`. The first adds `difference`, in which accuracies are fractions,
+`seeds`, `p`, `p_holm`, `leader_failed` and `significant`, which is the star. The second adds `speedup`, its `cost`, the
+mean `target`, the number of `runs`, and how many of them `never` arrived or were compared `at_first_evaluation`.
 
 Tuning: of a sweep with `tune`, only final runs are in cells and curves. `tuning.tex` has the chosen values, the trials
 that have ended, and their training hours. `tuned_values.tex` draws each trial's validation score against its values.
@@ -359,9 +368,14 @@ them, or at the first one. A script must log `compute` itself.
 
 Reach: `--reach` adds the cost of `--x`, by default seconds, until the first evaluation that is at least as good as the
 value. Without NAME, the score is the one that ranks settings. A run that failed to learn never reaches it.
+Only a model that could be the run's result counts: one after its last cut, at its last size, or within the average of
+`swa`. A cell such as `12.3 ± 0.4 (2 of 3)` has the mean of the seeds that got there.
 
 Bold: the best mean of a column as it is printed, with ties. That is no test of significance; `report` has intervals.
 Nothing is bold if a score's direction is unknown, or if the runs minimize different losses and the score is that loss.
+
+Labels: names are plain text, and no LaTeX. For symbols, write Unicode, as in `--label 'variant:Adam=Adam-β₂'`. Greek
+letters, subscripts and superscripts compile with pdflatex.
 
 Scores: in `--score` and `--curve`, `DATA=NAME` is for one data set, as in `mnist=test_accuracy,text=test_perplexity`.
 DATA is its name, its label or its file's name. The other data sets get the scores without DATA, or else their default.
@@ -379,6 +393,14 @@ A caption says what the numbers and marks are, which seeds they have, and at mos
 as a longer training. `appendix.tex` is a section with the rest: fixed values, searches, winners, seeds, hardware,
 versions, compute, omissions and assumptions. Standard error has a `warning:` for each fact that can change a
 conclusion, and then a `note:` for other facts and for advice. Keys, conditions and the ranking are those of `report`.
+
+Appendix: it omits secrets, users, hosts and options without effect, and keeps only the last part of a path. Its total
+compute includes the runs that `--only` leaves out, but not those that were replaced or started over. For a search
+without `tune`, state the sampler yourself, since no record has it. If the folder has your own `appendix.tex`, it is
+written as `appendix_generated.tex`.
+
+`--answer last` changes no winner, and keeps a run in the mean that has fallen back to chance. To choose by the last
+epoch too, submit the file with `answer: last`.
 """)
 
 SIGNAL: Final = unwrap("""
@@ -470,6 +492,9 @@ lacks, for `paper`, `report` and `collect`. Those on other data have names of th
 `test_accuracy_on_sketch`. If `evaluation.samples` has limited a run's scores, the file always gets those of the whole
 splits, for each of its sizes, and tables and `status` then show these. The record stays as it is, and
 the scores of ensembles are only printed.
+A stored score belongs to one model, so repeat `evaluate`, and any `collect`, after you add seeds or train a run again.
+To correct a metric that the training has recorded, give it an `alias`. --answer last needs the last weights, which some
+runs, such as those of local SGD, have not kept.
 
 Other data: --data PATH is short for --data.root PATH. They are normalized as in training. Classes and columns are
 matched by name, and an unknown class is an error. Their validation and test splits are scored; without such splits, all

@@ -7,6 +7,10 @@ first `paper --OPTIONS` that the comments quote in backticks.
 
 All that its methods share stands above the variants, so that an added one has it too. The file ends with such a variant
 as a comment, ``# Mine:``, which also has the others' tuning.
+
+An estimated cost is the number of steps on all GPUs times the time of a step. For the sources' studies, a step is taken
+to compute 40 TFLOP/s on an A100, and to last at least 2 to 20 ms, depending on the network's depth. Under a stopping
+rule, the number of epochs is a guess.
 """
 
 import difflib

@@ -10,6 +10,10 @@ A setting is judged by the words of its name, in any case and spelling, such as 
 
 Within a text, the same holds for `NAME=VALUE` and `--NAME VALUE`. The login in an address is secret, too, and so is a
 token whose prefix shows its service. A file has a rule of its own, because only its name is known.
+
+The names of environment variables are judged alike. Their values are hidden in a run's stored error, output and
+warnings, from 8 characters on. In a file of an artifact, only an assigned text is replaced, and under an uncertain name
+only a random one of at least 32 letters and digits.
 """
 
 import hashlib

@@ -1,4 +1,9 @@
-"""The user's code behind each score, by which tables find a column that mixes two formulas."""
+"""The user's code behind each score, by which tables find a column that mixes two formulas.
+
+Any edit of a score's module, or of the user's modules that it imports, counts, except in comments. Installed packages,
+objects given to `structlearn.train`, a loss that the model returns, modules that are imported by a computed name, and
+files that a metric reads are not seen.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path

@@ -20,7 +20,7 @@ class Code:
     - **Data:** files above 1 MB that are not Python, binary files, tables, logs, and what is no source file in `data/`,
       `datasets/` or `data.root`. So do more than 200 untracked files in one folder, except source files and YAML.
     - **Secrets:** hidden files, keys, and names with `secret`, `credential` or `password`, or that end in `token`,
-      `_key` or another [credential](../../rules/sharing.md#what-counts-as-secret). A module that
+      `_key` or another [credential](../../guides/analysis.md#what-counts-as-secret). A module that
       your code imports is copied whatever its name.
     - Environments, and the folders of sweeps and runs.
     - **What does not fit** into 10,000 files and 100 MB: the most numerous or largest kinds of files, such as

@@ -42,7 +42,7 @@ that moment, column by column.
 With `--strip-paths`, `folder` and each configuration's `run_dir` keep only their last part. In the files of `/sweep`,
 the paths of the working directory, the environment and the site preset are empty.
 
-All texts have a stand-in for each [secret](../rules/sharing.md#what-counts-as-secret), as records do. If that or
+All texts have a stand-in for each [secret](../guides/analysis.md#what-counts-as-secret), as records do. If that or
 `--strip-paths` changes anything, the file has no packed copy. `sha256` and `bytes` still describe the original record.
 """
 
