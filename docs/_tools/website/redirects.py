@@ -38,7 +38,7 @@ MOVED = {
     },
     "guides/custom-code.html": {"use-your-own-code-in-a-run": "guides/custom-code.html"},
     "guides/published-methods.html": {
-        "": "guides/studies.html#use-a-method-as-published",
+        "": "published-methods.html",
         "alrao": "concepts/alrao.html#the-published-form",
         "scalp": "concepts/scalp.html#the-published-form",
         "shade": "concepts/shade.html#the-published-form",
@@ -51,10 +51,8 @@ MOVED = {
     },
     "guides/paper.html": {
         "tune-each-method": "guides/paper.html#name-the-variants",
-        "climbs-proxies-and-variants-that-build-on-others": (
-            "rules/paper.html#climbs-proxies-and-variants-that-build-on-others"
-        ),
-        "what-tuning-is-worth": "rules/paper.html#what-tuning-is-worth",
+        "climbs-proxies-and-variants-that-build-on-others": "reference/commands.html#paper",
+        "what-tuning-is-worth": "concepts/comparisons.html#what-tuning-is-worth",
     },
     "guides/tuning.html": {
         "values-that-your-code-refuses": "rules/tuning.html#values-that-your-code-refuses",
@@ -67,9 +65,29 @@ MOVED = {
         "lost-trials": "rules/lost-files.html#trials",
         "lost-records-and-models": "rules/lost-files.html#finished-runs",
     },
-    "concepts/doubts.html": {"": "rules/doubts.html"},
-    "guides/analysis.html": {"what-counts-as-secret": "rules/sharing.html#what-counts-as-secret"},
-    "guides/use-a-model.html": {"scores-that-cannot-be-compared": "rules/paper.html#scores-that-cannot-be-compared"},
+    "concepts/doubts.html": {"": "concepts/comparisons.html#unfair-comparisons"},
+    "rules/doubts.html": {"": "concepts/comparisons.html#unfair-comparisons"},
+    "rules/paper.html": {
+        "": "reference/commands.html#paper",
+        "the-ranks-own-models": "concepts/comparisons.html#the-ranks-own-models",
+        "scores-that-are-added-later": "guides/paper.html#add-scores-to-finished-runs",
+        "subsets-and-whole-splits": "concepts/comparisons.html#subsets-and-whole-splits",
+        "scores-that-cannot-be-compared": "concepts/comparisons.html#unfair-comparisons",
+        "what-tuning-is-worth": "concepts/comparisons.html#what-tuning-is-worth",
+    },
+    "rules/sharing.html": {
+        "": "guides/analysis.html#publish-the-records",
+        "an-artifact": "guides/analysis.html#make-an-artifact-for-reviewers",
+        "what-counts-as-secret": "guides/analysis.html#what-counts-as-secret",
+        "who-can-read-your-files": "guides/analysis.html#who-can-read-your-files",
+    },
+    "concepts/comparisons.html": dict.fromkeys(("estimated-costs", "the-csv-files"), "reference/commands.html#paper"),
+    "guides/studies.html": {
+        "know-the-cost": "guides/studies.html#train-it",
+        "get-the-data": "guides/studies.html#choose-a-study",
+        "use-a-method-as-published": "published-methods.html",
+    },
+    "guides/use-a-model.html": {"scores-that-cannot-be-compared": "concepts/comparisons.html#unfair-comparisons"},
     "guides/editing-code.html": {"what-the-results-say": "rules/code-copy.html#what-the-results-say"},
     "guides/custom-optimizer.html": {
         "what-the-trial-leaves-behind": "rules/optimizers.html#what-the-trial-leaves-behind",
