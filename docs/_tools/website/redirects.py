@@ -95,6 +95,8 @@ MOVED = {
         "what-the-closure-does": "rules/optimizers.html#what-the-closure-does",
     },
     "guides/custom-exchange.html": {"beside-other-features": "rules/exchanges.html#beside-other-features"},
+    "guides/unequal-gpus.html": {"": "guides/slow-network.html#give-slow-ranks-fewer-batches"},
+    "guides/slow-network.html": {"choose-how-ranks-exchange-their-updates": "guides/slow-network.html"},
     "ARCHITECTURE.html": {
         "the-folders-of-structlearn": "ARCHITECTURE.html#map-by-feature",
         "the-other-folders": "ARCHITECTURE.html#map-by-feature",

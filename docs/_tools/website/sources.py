@@ -19,7 +19,7 @@ NAVIGATION = {
             *("custom-code", "custom-optimizer", "custom-exchange"),
             *("your-data", "fine-tune", "regularize", "smaller-model", "use-a-model"),
             *("own-loop", "prune-in-loop", "prepare", "trainer", "script"),
-            *("slurm", "slurm-site", "disk-space", "gpu", "slow-network", "unequal-gpus", "large-models", "imagenet"),
+            *("slurm", "slurm-site", "disk-space", "gpu", "slow-network", "large-models", "imagenet"),
             *("diagnostics", "troubleshooting"),
         )
     ),
