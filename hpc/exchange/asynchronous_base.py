@@ -1,6 +1,9 @@
 """Base class of the asynchronous strategies, whose ranks train at different speeds but pause together.
 
 ``messages/pause_agreement.py`` gives the order of the messages by which they agree on a pause.
+
+A run checks the length of the rounds after each epoch, and a user's loop whenever its ranks pause together. MPI may
+report a small message as sent before it arrives, so GoSGD and custom exchanges can understate that length.
 """
 
 from abc import abstractmethod

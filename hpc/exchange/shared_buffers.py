@@ -4,7 +4,13 @@ They follow one rank, as in DDP. A mean would be wrong for most: entry i of two 
 
 DDP sends all buffers in every step. Here only those are sent that have been seen to change, so constants cost nothing.
 Version counters show a write without waiting for the device, but miss one through ``.data``. So checksums are also
-compared, after the first step and at pauses.
+compared, after the first step and at pauses. Uncompressed `sync` notices a first write in its own step, and the other
+synchronous exchanges within eight steps. Buffers are sent without compression, and count in `network_bytes`.
+
+The ranks get the values after every step under `sync` and a replicated custom exchange, and only for evaluation under
+`none`. Other exchanges send them after the first step, and then: local SGD and synchronous `easgd` whenever they
+exchange weights, a synchronous custom exchange every `mixing_steps` steps (without that attribute, after every step),
+and asynchronous exchanges at every pause. Our own modules, such as SHADE's, keep their buffers on each rank.
 """
 
 from collections.abc import Callable, Iterator

@@ -2,7 +2,8 @@
 
 torch's layer needs the default process group, which a run does not start, and a GPU. Here a layer synchronizes only
 within :meth:`SyncBatchNorms.synchronizing`, which all ranks enter for the same passes. Every other pass stays on its
-rank, so no probe, trial or callback can wait for another one.
+rank, so no probe, trial or callback can wait for another one. Training steps synchronize, and so do the passes that
+recompute the statistics for `auto` or `swa`. Under local SGD with `compute.shard`, each group normalizes by itself.
 
 For that block the layer gets a subclass of its class, as under a parametrization. The subclass runs the layer's own
 `forward`, and replaces the call of `batch_norm` in it. So state dicts, hooks and custom subclasses stay as they are.

@@ -222,7 +222,7 @@ class local_sgd(ExchangeMethod):
     """
     compress: Compression = "none"
     """Send the changes of the trained weights in 16, 8 or 1 bit each, with error feedback. `sign` adds a scale for
-    every 256 weights.
+    every 256 weights. Messages are padded to equally many such blocks for each rank, which matters for a tiny model.
     """
     delay: Annotated[Annotated[int, Strict(), Field(ge=0)] | None, IfNull(reason="it is for compressed messages")] = (
         None
@@ -233,11 +233,13 @@ class local_sgd(ExchangeMethod):
     outer_lr: Positive = 1.0
     """Learning rate of the outer step, which applies the ranks' mean change. DiLoCo (Douillard et al. 2023) has 0.7."""
     outer_momentum: Annotated[float, Strict(), Field(ge=0, lt=1)] = 0.0
-    """Nesterov momentum of the outer step. DiLoCo has 0.9, with a `tau` in the hundreds."""
+    """Nesterov momentum of the outer step. DiLoCo has 0.9, with a `tau` in the hundreds. It is off by default, because
+    a small GPT learned less with it; its source studies far larger models.
+    """
     correction: Correction = None
     """With `compress`, whether each rank's gradient is corrected for data that differ between the ranks. null: in a
     run, with a `data.partition` other than `random`; in your loop, once the gradients show a skew; never with an outer
-    step.
+    step. A run corrects before it clips, and your loop in `optimizer.step()`, so after a clipping of your own.
     """
 
     frequency_options = ("tau", "rate")

@@ -35,10 +35,13 @@ class NoExchange(ExchangeOptions):
 class Sync(ExchangeOptions):
     """All-reduce the gradients at every step, overlapped with backward, as in DDP (Blot 2018, algorithm 1).
 
-    With `compute.compile`, the all-reduce follows the backward pass.
+    With `compute.compile`, the all-reduce follows the backward pass. A layer that no rank has used in a step gets no
+    gradient, so weight decay and momentum leave it alone.
 
-    `nn.SyncBatchNorm` normalizes over the batches of all ranks, except with `balance`. Each such layer takes an
-    all-gather in both passes, for which the host waits unless it goes through NCCL.
+    `nn.SyncBatchNorm` normalizes over the batches of all ranks, except with `balance`. A rank's batch may then be one
+    sample. Each such layer takes an all-gather in both passes, for which the host waits unless it goes through NCCL,
+    and it ends a compiled graph. With `accumulate`, the ranks' first batches are normalized together, then their second
+    ones. Passes in your callbacks stay on their rank, and a layer with a `process_group` is left to torch.
 
     With `compress: powersgd`:
 
@@ -62,8 +65,11 @@ class Sync(ExchangeOptions):
       BatchNorm's running statistics and `record.smoothness_every` weight the ranks by their shares.
     - If the ranks' weights differ at a checkpoint by at most 0.001 of their norm, all continue with the weights and
       the optimizer state of rank 0, after one warning. A larger difference is an error.
-    - It is refused with `compute.shard` and `data.carry`, and `true` with `compute.deterministic`. Your own
-      code must not communicate between the ranks in each batch.
+    - It gains less with padded targets or class weights, because the ranks then also wait for each other before their
+      last backward pass. Every rank still reads the whole of a stream, and makes the whole optimizer step.
+    - It is refused with `compute.shard`, `data.partition` and `data.carry`, and `true` with `compute.deterministic`.
+      Your own code must not communicate between the ranks in each batch, so `SyncBatchNorm` is refused in a process
+      group that you have started.
     """
 
     name: Literal["sync"] = "sync"
@@ -243,6 +249,7 @@ class AutoExchange(ExchangeOptions):
       itself.
     - A resumed run keeps its choice on any number of ranks. It chooses again if new keys forbid the choice, or after it
       has trained with a named exchange. A run on one rank has not chosen yet.
+    - It does not consider the length of the run, in which `local_sgd` may catch up with `async_mean`.
     - Data loading and callbacks are not timed, and the timed passes are not compiled. A rank that becomes slow later is
       not noticed.
     """

@@ -19,6 +19,10 @@ The rounds are independent of the exchange of the weights, and have their own gr
 
 Until a :class:`SkewProbe` has found a skew, its measurements take the place of the rounds.
 
+A round needs all ranks, also under gossip, so a slow rank makes the rounds rarer; so do `tau` and `rho`. A missing or
+sparse gradient stays as it is. The c_i are pruned and checkpointed. They start from zero again after a divergence, on
+another number of ranks, and from a checkpoint without them.
+
 Rejected, after single runs on simulated ranks: learning c_i from the exchange's moves of the weights, which needs
 hardly any bytes, but starts slowly; a round in every fourth step, which lost 1.2 points more on eight ranks; correcting
 the steps, which leaves their mean as it was; and signs of the gradients, which can diverge.

@@ -2,6 +2,7 @@
 
 Each rank averages a few entries of its gradients over some steps. With random shares, these means differ between the
 ranks only by what is left of the noise. With skewed shares, they differ nearly as much as single gradients do.
+The measurement starts again if the exchange does, as after a layer is unfrozen or weights are loaded.
 
 Rejected: correcting every user's loop, which triples the bytes of local SGD also where the data are alike.
 """

@@ -1,4 +1,7 @@
-"""The weights as contiguous blocks that an exchange changes in place: large ones where they lie, others in a copy."""
+"""The weights as contiguous blocks that an exchange changes in place: large ones where they lie, others in a copy.
+
+Weights in 16 bits or in `channels_last` are copied for each round, which adds to its time.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
