@@ -178,6 +178,9 @@ class Config:
     A logger that is missing or fails does not stop training: see `logs/NAME.log`. The next start, or
     `structlearn report --export`, writes what is missing. One that hangs is killed 60 s after the run's end or 10 s
     after a stop, at most half of `compute.deadline_s`.
+
+    Curves are drawn against tokens, steps or epochs, as the run's length was given. With `record.every_steps`, loggers
+    also get the curves by step, usually within a minute. For that, the ranks pause briefly every 30 s.
     """
     compute: Compute = Compute()
     """Devices, precision and communication of the ranks."""

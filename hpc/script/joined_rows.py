@@ -2,7 +2,9 @@
 
 After `job.load`, the rows end at its checkpoint. A script with checkpoints of its own shows only by its rows where it
 has gone on: each name replaces its earlier values from the epoch or step at which it is logged again. Names count
-separately, because a command may have stages, of which some are repeated and some are skipped.
+separately, because a command may have stages, of which some are repeated and some are skipped. A single row at the
+first epoch or step removes no later rows. An epoch that is logged again without steps is taken to start over, so the
+time of its part before the checkpoint is left out.
 
 `epoch_numbers.py` places the rows that have no number, and `run_clock.py` has the rule for their time. Whatever had
 to be assumed becomes a warning of the run.

@@ -21,6 +21,8 @@ A script's `seconds` count from the start of its command, so they include one st
 from the time of the checkpoint of `job.load`, or from that of a row that is logged again.
 Otherwise the run's mean pace stands in for the time until the next row, within what the attempts have taken. If the
 rows show no pace, the attempts count in full, and the run has a warning. In older records they count from `job()`.
+If `job.load` finds no checkpoint and nothing was logged, killed attempts do not count. So log a row at the end of an
+earlier stage that has its own checkpoint. A cost such as `samples` that falls at a resume is left out, with a warning.
 
 The record is made from `logs/metrics.jsonl`, to which the script appends, and from `logs/run_config.yaml`, because a
 script may overwrite `config.yaml`. `status.json` has the last values under `logged`, and the time of the current

@@ -22,6 +22,9 @@ class TensorBoardLogger:
     TensorBoard names a run by its path. So a sweep has a folder `tensorboard/` too, with a link to each run under its
     variant, swept values and seed: use `tensorboard --logdir runs/SWEEP/tensorboard`. Any folder above shows each run
     twice, by its name and by its id.
+
+    TensorBoard shows only a sample of a long curve, which may miss a spike. To see all points, start it with
+    `--samples_per_plugin scalars=1000000`.
     """
 
     name: Literal["tensorboard"] = "tensorboard"

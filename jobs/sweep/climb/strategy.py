@@ -6,6 +6,8 @@
 4. Where no trial on one side is clearly worse, try values far along that plateau, and further while gains grow.
 5. If nothing says that a trial has learned, look far down before the end.
 
+An integer may set a run's memory, so it never lies more than two steps above a value that was the start or the best.
+
 A key that is far off travels alone. Otherwise another makes up for it, and the climb ends on a ridge. With a momentum
 in the joint moves, climbs on the digits from a rate 500 times too low ended at 8.0 % error, against 6.1 % without.
 So if the last move was longer than a step and changed one key, the climb keeps its direction even when the next center

@@ -52,7 +52,12 @@ class ScriptMonitor:
     """The logged score by which the runs of a script are compared.
 
     If you change it, `submit` applies it to the finished runs that have logged this score. The others keep their
-    earlier monitor, with a warning.
+    earlier monitor, with a warning, until the script logs it and you give `--outdated`.
+
+    The monitor selects an epoch, or a step if it is logged by step. Any other validation or test score, known by a name
+    such as `test_top1` or `val/loss`, is taken from there. If it is missing there, a value that was logged with or
+    after the monitor's last one counts, and the caption says so. One from any other epoch never counts. Other values,
+    such as costs and sizes, hold from where they were logged; if that is only later, their last value counts.
     """
 
     name: Text

@@ -35,19 +35,26 @@ class Tuning:
 
     A tuned variant has a *search* at each point of the sweep's and its own `grid`, `zip` and `random`. A *trial* is one
     combination of the tuned values in a search. When its trials have ended, the best one trains with `sweep.seeds`.
-    [The rules of tuning](../../rules/tuning.md) describe the climb, edits of the file, and lost files.
+    [Climbs](#climbs) and [edits of the file](#edits-of-a-study) have their own sections.
 
     - Trials are compared by `monitor`, or else by `valid_accuracy` (`valid_loss` for a regression). A script without a
       monitor is judged by a logged validation score whose name implies a direction, a maximized one first.
     - A run counts with its selected model, and a trial with the mean over its seeds. Ties go to the lower `valid_loss`,
       unless the loss is tuned, and then to the earlier trial.
-    - A trial with a run that diverged or has no score cannot win. One with a cancelled run is left out. One with a
-      failed run holds up its search until that is retried or cancelled.
+    - A trial with a run that diverged or has no score cannot win. One with a cancelled run is left out, until that
+      trains after all. One with a failed run holds up its search until that is retried or cancelled.
     - A key without a range *climbs*: `tune: [KEY]`, or `tune: {KEY: {start: 0.01, factor: 2, min: 0.001, max: 1}}`
       with any of the four. It starts at `start`, or else at the winner of the variant that it extends, the variant's
       own value, or the method's default. A round tries values around the best trial, in steps of `factor`.
       Each combination of the variant's lists and draws has its own climb, of at most 5 trials and 25 for each key.
-    - A sweep with `tune` has at most 20,000 runs. It does not combine with `halving` or `sampler: tpe`.
+    - A winner is *at the edge* if it is the outermost value that was tried, or a draw in the outer tenth of its range,
+      unless the range ends at 0 or where the valid values end.
+    - There is no daemon. The job that ends the last trial of a round submits the next round, or the winner's runs.
+      Where compute nodes may not submit, those wait for a free job or for `retry`.
+    - A sweep with `tune` has at most 20,000 runs. It does not combine with `halving` or `sampler: tpe`, even in one
+      folder: under a decaying schedule, early scores rank settings wrongly. A tuned key cannot also vary for the whole
+      sweep, and only `seeds` may vary the seed. A script needs `{seed}` and `sweep.seeds`, and cannot start from the
+      models of another variant.
     """
 
     trials: Annotated[Count, Field(le=MAX_TUNING_RUNS)] = 8
@@ -57,7 +64,8 @@ class Tuning:
     """Number of seeds for each trial. They start at 1,000,000."""
     proxy: dict[Text, Any] = Field(default_factory=dict)
     """Keys that only the trials get, such as a shorter `steps`, a narrower model or a part of the data. They are
-    nested or dotted, and replace the values of variants and grids. Searches that then have equal trials share them.
+    nested or dotted, and replace the values of variants and grids. Searches that then have equal trials share them,
+    so give it a length if the lengths vary. Leave the model's size alone if trials start from another variant's model.
     `submit` checks the trials like the final runs. It refuses a proxy that sets a tuned key, has one rank while a key
     of `exchange` is tuned, has fewer steps than `schedule.warmup_steps` or `decay_steps`, or ends before the first
     milestone of a step schedule whose `factor` or `milestones` are tuned. It warns of one that changes the total batch,
@@ -101,6 +109,39 @@ class Sweep:
     values of that one's winner. Its own keys then act like overrides. `model.weights: {variant: NAME}` starts each run
     from the selected model of that variant's run with the same point and seed. A trial starts from the model of one of
     those seeds, and keeps that run's split of the data. Such variants wait for the others, and follow a new winner.
+
+    **Climbs.** A climb waits for whole rounds, so its result does not depend on the order in which trials end. It
+    finds a local optimum. All combinations of a variant's lists and draws have the same start, so give optimizers with
+    very different rates a variant each. A number in a key selects an item of a list, as in `optimizer.groups.0.lr`,
+    and null takes a key out of `tune`.
+
+    - The start decides which values a key takes, and `submit` says what it has assumed. An integer climbs in whole
+      numbers, so write `1.0` for a script's real number. A momentum, a beta, or a start from 0.9 to below 1 stays
+      below 1, unless it is a rate or a decay, or has a `max` above 1. A custom class's default is that in its
+      signature. A key that is 0 or has no known value needs a `start`.
+    - A value that the climb has chosen becomes a bound if its trial fails twice by its own code, once another trial
+      has finished. That means an exception, also a failed allocation, or a script's exit code from 1 to 125. Signals,
+      lost nodes, time limits, a full disk, and in a configured run a device's fault, an `OSError` or an `ImportError`
+      do not count, unless a launcher such as torchrun turns them into its own exit code. A fault that begins during
+      the climb can pass for a bound; `retry --failed` tries those values again.
+    - A climb that a release before 0.7.0 has ended keeps its trials and its winner. If it had not ended, if its
+      trials' results change, or if `sweep/tuning.json` is lost, it climbs again from its start and reuses the trials
+      that it reaches.
+
+    **Edits of a study.** In a sweep with `tune`, each variant of a submitted file gets the rows that a new `run_dir`
+    would give. A run is reused if the settings that change its weights are the same. `submit` cancels the trials that
+    have left their search, and the unfinished runs that the file replaces. The study keeps its
+    [defaults](../defaults.md), also those of `test_seed` and `evaluation.samples`.
+
+    - Another fixed setting, such as `epochs`, tunes the variant again, unless a proxy replaces that setting.
+    - Only the trials within the last submitted range compete. A distribution with other bounds gets new draws.
+    - A deleted variant keeps its row if that is complete.
+    - After a change of `answer` or `monitor`, finished runs and winners follow. After one of `metrics`, runs keep
+      theirs, and `submit` prints the `evaluate` command for the new ones. A run that lacks the metric of `monitor`
+      trains again.
+    - While a winner or a model is about to change, the variants that build on it only finish the runs that they have.
+    - `--only` selects a search with all its trials, and any new or changed runs that it builds on.
+    - Two files can share a `run_dir` if they have no variant in common.
 
     **Random search.** `log_uniform` and `log_integer` draw each order of magnitude equally often. Integer bounds are
     included, and all bounds lie within ±10^15. Numbers are rounded to four digits, or more in a narrow interval. The

@@ -1,7 +1,8 @@
 """Take a cell's trials and its winner from a climb that the study has stored as ended, instead of replaying one.
 
 Such a climb is known by its trials' runs, and not by a variant. So it also serves a renamed variant, and a further
-length whose proxy gives the same trials.
+length whose proxy gives the same trials. Another `tune`, start or setting of the trials is another search; the earlier
+file then gives the earlier winner again. These are the climbs of releases before 0.7.0, which chose other trials.
 """
 
 import math
