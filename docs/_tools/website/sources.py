@@ -33,7 +33,6 @@ NAVIGATION = {
     "Results": ("results", "Experiments <experiments/README>", "Benchmarks <benchmarks/README>", "references"),
     "Reference": (
         *(f"reference/{name}" for name in ("configuration", "commands", "python", "formats", "defaults")),
-        *(f"rules/{name}" for name in ("tuning", "scripts")),
         *(f"rules/{name}" for name in ("optimizers", "exchanges", "code-copy", "disk-space", "lost-files")),
     ),
     "Project": (
