@@ -1,4 +1,8 @@
-"""A checksum of all of a run's samples, by which tables find a change of the data that no file's checksum shows."""
+"""A checksum of all of a run's samples, by which tables find a change of the data that no file's checksum shows.
+
+Of a large Dataset, it covers only a few inputs, and the classes or some targets. The seed may draw a function's
+samples, so tables take these for changed only once two seeds have had the same ones.
+"""
 
 from contextlib import suppress
 from pathlib import Path
@@ -13,7 +17,7 @@ from structlearn.hpc.data import DataSet
 from structlearn.hpc.data.dataset import TensorSamples
 from structlearn.hpc.data.reading.lazy_rows import row_blocks
 from structlearn.hpc.data.sample_hashing import Keys, hash_rows
-from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
+from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced_indices
 from structlearn.hpc.images.content_hash import keys_checksum
 from structlearn.hpc.methods.pretrained.data_inheritance import load_history
 from structlearn.hpc.runtime.errors import RunError
@@ -47,7 +51,7 @@ def _hash_targets(dataset: DataSet, count: int) -> Keys:
             keys[index] = np.concatenate(list(map(hash_rows, row_blocks(part.targets))))
         elif isinstance(part, TreeSamples):
             # These samples are the same for every seed, whichever part they are in.
-            chosen = evenly_spaced(count, count if part.index_keys() is None else _READ_TARGETS)
+            chosen = evenly_spaced_indices(count, count if part.index_keys() is None else _READ_TARGETS)
             if len(own := np.flatnonzero(np.isin(index, chosen))):
                 keys[index[own]] = part.select(torch.from_numpy(own)).hash_targets()
     return keys

@@ -8,7 +8,7 @@ files' own paths, and keeps a journal. `comparison.py` concludes from it what ha
 At an attempt's start and end, the project is also compared with the snapshot, by size and time first. The record and
 the warnings follow from that and from the journal.
 
-docs/rules/code-copy.md has the rules that a user sees. These are the reasons for the less obvious ones:
+`jobs/sweep/file/code_section.py` has the rules that a user sees. These are the less obvious ones, with their reasons:
 
 - **A deleted file seems to exist**, and so does its folder. They return to the disk just before the run renames or
   removes them, or writes into the folder. A folder without Python files returns as soon as the run asks for its status:

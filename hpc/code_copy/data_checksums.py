@@ -3,6 +3,10 @@
 They cover names and contents, and no times, so a copy has the checksum of its original. Small data are read whole. Of
 large data they cover the size and evenly spaced blocks of evenly spaced files. For ImageNet's folder, that takes the
 listings of about 70 folders, and 256 images.
+
+Weights, teachers, masks, and the files that a data function or a script names or opens have the smaller limits
+`MAX_NAMED_BYTES` and `MAX_NAMED_FILES`. A named file that changes during the run is taken for an output. Data outdate
+no run that has recorded no checksums, and neither do files that `submit` cannot read.
 """
 
 import hashlib
@@ -12,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from structlearn.arguments.even_spacing import evenly_spaced
 from structlearn.hpc.code_copy.overlay.files import SOURCE_SUFFIXES, is_installed, stat_original, unobserved
 from structlearn.hpc.code_copy.project_files import has_data_suffix, is_secret
 from structlearn.hpc.run_folder import MANIFEST_FILE, complete_checkpoints
@@ -67,13 +72,6 @@ def find_input_files(words: Iterable[str], run_dir: Path, began_ns: float) -> li
 def may_be_data(file: str) -> bool:
     """Return whether a file's name is that of data, and not of a log or a note."""
     return has_data_suffix(file) and not file.endswith(_OUTPUT_SUFFIXES) and ".tfevents." not in file
-
-
-def evenly_spaced[T](items: Sequence[T], count: int) -> list[T]:
-    """Return at most `count` items, with the first and the last."""
-    if len(items) <= count:
-        return list(items)
-    return [items[number * (len(items) - 1) // max(1, count - 1)] for number in range(count)]
 
 
 def _input_files(word: str, run_dir: Path, began_ns: float) -> list[str]:

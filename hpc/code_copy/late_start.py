@@ -1,6 +1,8 @@
 """The copy of the code for a Python whose ``PYTHONPATH`` was replaced, as by a container or a shell script.
 
 Such a Python has not found `startup/sitecustomize.py`. So ``import structlearn`` installs the overlay instead.
+
+It stops there if it has already loaded an edited file. A Python that never imports structlearn reads the disk.
 """
 
 import os

@@ -1,4 +1,9 @@
-"""`code.json` in a run's folder: the code and the data that have trained the run, for its record and status."""
+"""`code.json` in a run's folder: the code and the data that have trained the run, for its record and status.
+
+The checksums cover the code and settings that the run has loaded or, after a start by hand, those that it names or
+imports. They also cover each edited file that another program may have read. They do not cover installed packages, or
+objects that were passed to `structlearn.train`. A checksum is ``unknown`` if nobody can tell which version was read.
+"""
 
 import json
 import math
@@ -11,6 +16,7 @@ from pathlib import Path
 from typing import Annotated, Any, Final, Self
 
 from structlearn.arguments.code_versions import list_files
+from structlearn.arguments.even_spacing import evenly_spaced
 from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.code_copy.checksums import code_checksum, file_checksum
 from structlearn.hpc.code_copy.comparison import Comparison, find_edits, note_outputs
@@ -20,7 +26,6 @@ from structlearn.hpc.code_copy.data_checksums import (
     MAX_READ_BYTES,
     MAX_READ_FILES,
     data_checksum,
-    evenly_spaced,
     find_input_files,
 )
 from structlearn.hpc.code_copy.git import git_state

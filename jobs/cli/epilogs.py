@@ -59,6 +59,9 @@ Under torchrun, or any launcher that sets `RANK`, `WORLD_SIZE`, `MASTER_ADDR` an
 asynchronous exchanges are refused. torchrun kills its processes 30 s after a SIGTERM, and turns every nonzero
 exit code into 1. mpiexec and srun take precedence over these variables. A run resumes under any launcher.
 
+Cores: a rank uses all those that its launcher has given it. `OMP_PLACES`, `OMP_PROC_BIND`, `GOMP_CPU_AFFINITY` and
+`KMP_AFFINITY` would bind its threads to the first, so they are unset, also for the scripts of a sweep.
+
 Locks: one process at a time trains in a folder or submits a sweep, even where flock does not work between nodes. After
 a kill, the next process takes over when the flock is released, or else after 30 s without a heartbeat. A suspended
 owner whose flock is not seen also loses the folder after 30 s, and exits with 1 when it wakes.
@@ -83,6 +86,10 @@ are stopped, lost or cancelled.
 
 A job restarts a crashed run from its newest checkpoint. After three identical failures without progress, the run stays
 failed. A wrong configuration fails at once.
+
+After an edit: with --outdated, a tuned variant searches again. If all runs import the edited file, add --only to keep
+some. If a script keeps checkpoints outside its run's folder, move them away yourself. To withdraw --harmless, delete
+`sweep/harmless.json`.
 
 With `local`, runs of one rank are forks of one process that has loaded torch. They share a command line in `ps`; each
 run's `status.json` has its `pid`. They start as new processes with ROCm, outside Linux, and if the installed code has
@@ -132,6 +139,9 @@ search. `--json` has these keys among others: `step`, `epoch_steps`, `latest`, `
 `halving`, `search`, and `disk_full` if a lack of room holds up the sweep. With `--disk`, the list `disk` has the
 `bytes` and `files` of each `stage` and `kind` of file. Folders count as files, and hard links count once.
 
+The stages of --disk are `tuning` and `final` in a study, and otherwise `runs`; `obsolete` for runs that have left the
+file or its search; `sweep` for the folder of that name; and `unlisted` for all else.
+
 Following: a terminal is updated every 2 s, or less often with hundreds of running runs. Each curve spans its own
 minimum to its maximum; losses are on a logarithmic scale, and `!` is not finite. A pipe or a file gets occasional plain
 lines, and `--json` one object at the end. It exits with 0 when all runs have ended, even if some failed. Ctrl-C exits
@@ -150,6 +160,13 @@ It prints `logs/output.log`, which holds all attempts. In a sweep, that is every
 RETRY: Final = unwrap("""
 It also resumes cancelled and promoted runs, and continues a TPE search that has no job left. Under halving, a run that
 was cancelled or failed after a rung resumes only if it is still among the best there.
+
+After a full disk, `retry` and `submit` refuse until there is room for the checkpoint that could not be written, and
+queued jobs end with exit code 74. If the remaining runs have smaller checkpoints, delete `sweep/disk-full`.
+
+After a purge, only `submit` restores a run's `config.yaml`, or a search's state in `sweep/`. Halving and TPE remember
+their scores, so only the best setting's runs train again, and tables list the others as missing. If a model trains
+again and ends with other weights, as on a GPU, all runs that descend from it start over.
 """)
 
 CANCEL: Final = unwrap("""

@@ -1,4 +1,10 @@
-"""Forecast the bytes and files of a sweep's folder from those of its short runs: at the end, and at their peak."""
+"""Forecast the bytes and files of a sweep's folder from those of its short runs: at the end, and at their peak.
+
+A finished run counts with `checkpoint.keep` checkpoints, that of a shared beginning, and half a copy of its best model.
+A run in training has one more checkpoint while it writes the next. As many train at once as the resources allow, but of
+a climb only one round. Folders count as files, and sizes are not rounded up to blocks. ``tests/stress/quota`` compares
+the forecast with a measured peak.
+"""
 
 import math
 from collections.abc import Callable, Sequence

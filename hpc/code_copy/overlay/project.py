@@ -1,4 +1,16 @@
-"""Which version of a file a run gets: the copy, unless the run has changed the file itself."""
+"""Which version of a file a run gets: the copy, unless the run has changed the file itself.
+
+Reads, sizes, times and listings agree with the copy, also for a file that the user has renamed or deleted. Added files
+are visible, but listings leave out new modules. A deleted file that was empty and is no source is gone for the run too,
+because a script may wait for that.
+
+If a file changes while another program of the run is working, its author is unknown. Files that are no sources then
+come from the disk. So do these:
+
+- a Python module whose name follows a ``>``, that is a program's last argument, or that a program names and that now
+  equals another submitted file;
+- YAML or another source that a program names other than for a Python, or if a Python has waited for that program.
+"""
 
 from __future__ import annotations
 

@@ -58,6 +58,9 @@ class Compute:
     - Under `sync`, gradients go to the other groups after the backward pass, not during it.
     - It may change on resume. Compression then drops its residuals, and DiLoCo its outer momentum. PowerSGD also drops
       its residuals at each cut. `budget` loses its teacher for good once the run is sharded.
+    - With `auto`, each rank computes the step for its own rows of a matrix. Neighbors exchange the rows at their
+      borders twice in a step, and all exchange statistics of the gradients every fourth step.
+    - `budget` cannot prune to a latency, and does not distill.
     - The gradient noise is not measured.
     """
     precision: Literal["float32", "bfloat16", "float16"] = "float32"

@@ -6,6 +6,9 @@ meanwhile are skipped. ``experiments/methods/many_ranks/host_lead.py`` measures 
 
 So the host waits for the end of the backward pass before it reads its messages. The optimizer's kernels are queued by
 then, and keep the device busy while the host wakes up.
+
+It waits for all queued kernels while the mean of `async_mean` is late, after a step with a closure in a user's loop,
+and before a custom exchange's `after_backward`.
 """
 
 import torch

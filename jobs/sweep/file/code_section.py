@@ -12,7 +12,7 @@ _PLACEHOLDER: Final = re.compile(r"(?<![{$])\{(--)?code(\.[^{}\s]+)?\}")
 
 @section
 class Code:
-    """What the [copy of your code](../../guides/editing-code.md) adds to the project's files, and what it leaves out.
+    """What the [copy of your code](../../guides/slurm.md#edit-your-code-while-jobs-wait) adds or leaves out.
 
     The project is the git repository around the directory of `submit`, or else that directory. A repository of your
     whole home folder, or one that does not fit whole, counts only below that directory. These stay out:
@@ -25,6 +25,26 @@ class Code:
     - Environments, and the folders of sweeps and runs.
     - **What does not fit** into 10,000 files and 100 MB: the most numerous or largest kinds of files, such as
       `outputs/*/*.json`. `submit` refuses only if what the runs name or import and what you include is too large.
+
+    Files that git ignores stay out too, unless the command or the configuration names them, or your code imports them.
+
+    Python reads the copy, and so does a shell script that is the command itself. Other programs read the disk, and the
+    run warns of edits that may have reached them. If such a program writes a copied file, add it to `exclude`. A
+    command must extend `PYTHONPATH`, as in `PYTHONPATH=src:$PYTHONPATH`. If it replaces that variable, or has `env -i`
+    or `python -I`, `-E` or `-S`, the run fails once you have edited its modules.
+
+    An edit can reach a run unnoticed if:
+
+    - the file has no copy and is no Python module, as with hidden files, and the parts of large data that no checksum
+      covers;
+    - only compiled code inside Python reads the file, as with jsonnet's imports, or the run reads it through a link
+      that it has made;
+    - you make it while another program of the run is working, and either undo it, or the file is no code and Python
+      does not read it.
+
+    In the directory of the submission, `evaluate`, `predict` and `export` use the copy too, unless you set
+    `STRUCTLEARN_CURRENT_CODE=1`. Other commands, ensembles and `structlearn.load` use your present files, and refuse a
+    model whose outputs have changed.
 
     Paths are relative to the directory of `submit`. The section is no part of a run's identity. If a script's `command`
     has the placeholder `{code}`, the key is a value for the script instead.

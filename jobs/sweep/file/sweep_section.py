@@ -73,7 +73,8 @@ class Tuning:
     warning. Of a script's proxy, only the keys are checked."""
     keep_models: bool = True
     """Whether finished trials keep their checkpoints. false: they keep only their records and logs. The winner's runs
-    always keep theirs. Changing it trains nothing."""
+    always keep theirs, and so does a trial whose model the sweep still needs. Of a script, only the checkpoints of
+    `structlearn.job()` are removed. Changing it trains nothing, and also applies to the trials that have ended."""
 
     @property
     def trial_seeds(self) -> range:

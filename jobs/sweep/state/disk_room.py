@@ -9,6 +9,10 @@ A sweep holds some room in reserve, as the file ``sweep/reserve``. A job that fi
 No run starts until the reserve is back. That takes twice its size, so the room that it has freed is not enough.
 It also takes room for the checkpoint that ``sweep/disk-full`` names: a failed save removes its files, which leaves room
 for small ones.
+
+Free space shows no quota, so the test writes a temporary file. Its size is that of the largest failed save, or else of
+the run's newest checkpoint. A run that fails without naming the disk, as `torch.save` does, counts as stopped if such a
+test then fails too. One whose status could not be written is lost, and `retry` resumes it as well.
 """
 
 import contextlib

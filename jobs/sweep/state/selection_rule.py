@@ -8,6 +8,15 @@ The request stays. `status.json` is written last, and names the rule that was ap
 after a run has rewritten its files, the next call applies the rule again.
 
 Once a configured run has saved anything, a request leaves the monitor in its `config.yaml`, which its checkpoints name.
+
+A run cannot follow, and is replaced by a new one, in these cases:
+
+- Its training watches the monitor: early stopping, a plateau, pruning without a size, or an automatic strength.
+- Its record lacks the new score or its direction, or has a shorter run's evaluations in place of its own.
+- Another variant starts from its model, and the newly selected model was not kept.
+
+A run without checkpoints keeps its verdict on whether it is better than chance. If custom code draws random numbers in
+evaluation, adding or removing a monitor shifts those draws, so a new folder agrees only statistically.
 """
 
 import json

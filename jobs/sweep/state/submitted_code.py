@@ -2,6 +2,12 @@
 
 `submit` and `retry` take a snapshot, and give it to the runs that they start. Nothing else changes a run's snapshot, so
 it holds while the run is queued, requeued, restarted by its job, or paused at a rung.
+
+- A run that a job creates gets the snapshot of the last `submit` or `retry`, unless that `submit` has left runs
+  outdated.
+- ``submit --outdated`` also gives its snapshot to the runs that still wait for their first start.
+- A run that is repeated because its record or its model was lost keeps its snapshot.
+- If a purge has taken the copy of a file that was edited since, the run fails before it trains.
 """
 
 import json

@@ -1,4 +1,9 @@
-"""The persistent state of a study. It is modified under the sweep's lock, and replaced atomically."""
+"""The persistent state of a study. It is modified under the sweep's lock, and replaced atomically.
+
+It remembers each finished trial's score and training time, so the study needs none of that trial's files. Its other
+costs are unknown after a purge. A score holds only for the `answer` and `monitor` under which it was read. After a
+change of these, a purged trial restores its record or trains again, and until then the earlier winner stays.
+"""
 
 import json
 from collections.abc import Mapping
@@ -14,6 +19,7 @@ from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.search.results import read_progress
+from structlearn.jobs.sweep.search.state_file import REBUILT_FROM_RECORDS, read_state_file
 from structlearn.jobs.sweep.search.tuning.cell import Cell
 from structlearn.jobs.sweep.state.frozen_trainings import read_frozen_training
 from structlearn.jobs.sweep.state.run_states import RunStatus
@@ -76,8 +82,11 @@ class Study:
 
     @classmethod
     def _read_file(cls, folder: SweepFolder, file: Path) -> Study | None:
-        try:
-            stored = parse_tuning_file(file.read_bytes(), _RunFolders(folder))
+        def parse(content: bytes) -> Study:
+            try:
+                stored = parse_tuning_file(content, _RunFolders(folder))
+            except UnknownFormatError as error:
+                raise ConfigError(f"{file}: {error}") from None
             return cls(
                 SweepFolder(folder.path.absolute()),
                 cells=[Cell(**vars(cell)) for cell in stored.cells],
@@ -90,15 +99,8 @@ class Study:
                 changes=stored.changes,
                 unannounced=stored.unannounced,
             )
-        except FileNotFoundError, NotADirectoryError:
-            return None
-        except UnknownFormatError as error:
-            raise ConfigError(f"{file}: {error}") from None
-        except (OSError, ValueError, KeyError, TypeError) as error:
-            raise ConfigError(
-                f"{file}: cannot be read ({error}); submit the sweep again with this file moved away: "
-                f"it is rebuilt from the runs' records"
-            ) from None
+
+        return read_state_file(file, parse, REBUILT_FROM_RECORDS)
 
     def save(self) -> None:
         """Write the file, under another name if no cell is left. The caller must hold the sweep's lock."""

@@ -2,7 +2,21 @@
 
 Their tensors carry the CUDA dispatch key and are computed by the CPU's kernels, so torch and the libraries on top of it
 take their CUDA paths. Tests use them through ``torch.cuda``, as they would a GPU. docs/guides/gpu.md lists what is
-simulated, and tests/cuda/test_simulation.py shows that each check can fail.
+not simulated.
+
+It needs Linux, g++ and torch 2.16, and changes no installed file. It is tested with PyPI's CUDA build of torch. It is
+also written for the CPU build, but not tested with it, and it does not work with the ROCm build.
+
+It counts allocated memory, and how often the CPU waits for a device. It catches these mistakes, and
+tests/cuda/test_simulation.py shows that each check can fail:
+
+- An operation mixes tensors or random number generators of different devices.
+- A rank touches another rank's device.
+- A forked process uses CUDA.
+- Memory on the CPU is used before a non-blocking copy has finished with it.
+- An asynchronous exchange reads its messages late, because the CPU is a step ahead of the device.
+
+Its parts are:
 
 - ``build``: compiles ``csrc/``, which has the memory, streams, generators and kernels. In torch's CUDA
   build, the result takes the place of the GPU libraries.
