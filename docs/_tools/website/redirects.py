@@ -56,7 +56,7 @@ MOVED = {
     },
     "guides/tuning.html": {
         "values-that-your-code-refuses": "guides/tuning.html#when-a-trial-goes-wrong",
-        "when-files-are-lost": "rules/lost-files.html",
+        "when-files-are-lost": "guides/troubleshooting.html#purged-and-moved-folders",
         "on-a-cluster": "reference/configuration/sweep.html",
         "limits": "reference/configuration/sweep.html",
         "say-what-to-tune": "guides/tuning.html#tune-each-method",
@@ -76,9 +76,9 @@ MOVED = {
     "rules/tuning.html": {
         "": "reference/configuration/sweep.html#climbs",
         "edits-of-the-file": "reference/configuration/sweep.html#edits-of-a-study",
-        "when-files-are-lost": "rules/lost-files.html",
-        "lost-trials": "rules/lost-files.html#trials",
-        "lost-records-and-models": "rules/lost-files.html#finished-runs",
+        "when-files-are-lost": "guides/troubleshooting.html#purged-and-moved-folders",
+        "lost-trials": "guides/troubleshooting.html#purged-and-moved-folders",
+        "lost-records-and-models": "guides/troubleshooting.html#purged-and-moved-folders",
     },
     "concepts/doubts.html": {"": "concepts/comparisons.html#unfair-comparisons"},
     "rules/doubts.html": {"": "concepts/comparisons.html#unfair-comparisons"},
@@ -103,7 +103,45 @@ MOVED = {
         "use-a-method-as-published": "published-methods.html",
     },
     "guides/use-a-model.html": {"scores-that-cannot-be-compared": "concepts/comparisons.html#unfair-comparisons"},
-    "guides/editing-code.html": {"what-the-results-say": "rules/code-copy.html#what-the-results-say"},
+    "guides/editing-code.html": {
+        "": "guides/slurm.html#edit-your-code-while-jobs-wait",
+        "train-again-after-a-fix": "guides/slurm.html#train-again-after-a-fix",
+        "keep-the-results-after-a-harmless-edit": "guides/slurm.html#keep-the-results-after-a-harmless-edit",
+        "what-is-copied": "reference/configuration/code.html",
+    },
+    "guides/disk-space.html": {"": "guides/slurm.html#stay-within-a-quota"},
+    "guides/large-models.html": {"": "guides/gpu.html#train-a-model-larger-than-a-gpu"},
+    "rules/code-copy.html": {"": "reference/configuration/code.html"},
+    "rules/disk-space.html": {"": "guides/slurm.html#stay-within-a-quota"},
+    "rules/lost-files.html": {"": "guides/troubleshooting.html#purged-and-moved-folders"},
+    "guides/slurm.html": {
+        "when-sbatch-does-not-answer": "guides/slurm.html#submit",
+        **{
+            anchor: f"guides/slurm-site.html#{anchor}"
+            for anchor in ("containers-and-modules", "in-a-container", "with-a-module", "nodes-without-internet")
+        },
+    },
+    "guides/slurm-site.html": {
+        "start-from-your-centers-preset": "guides/slurm-site.html#write-a-preset",
+        "which-gpus-a-rank-uses": "guides/slurm-site.html#which-gpus-and-cores-a-rank-uses",
+        "which-cores-a-rank-uses": "guides/slurm-site.html#which-gpus-and-cores-a-rank-uses",
+    },
+    "guides/gpu.html": {
+        "the-first-run-on-a-gpu": "guides/gpu.html#train-on-gpus",
+        "asynchronous-exchanges-wait-for-their-own-gpu": "guides/gpu.html#keep-the-gpu-fed",
+    },
+    "guides/troubleshooting.html": {
+        "tuning-stalls-or-misses": "guides/tuning.html",
+        **dict.fromkeys(
+            (
+                "the-ranks-do-not-start",
+                "training-fails",
+                "your-code-is-missing-or-has-changed",
+                "a-run-does-not-resume",
+            ),
+            "guides/troubleshooting.html#common-symptoms",
+        ),
+    },
     "guides/custom-optimizer.html": {
         "what-the-trial-leaves-behind": "rules/optimizers.html#what-the-trial-leaves-behind",
         "what-a-checkpoint-holds": "rules/optimizers.html#what-a-checkpoint-holds",
@@ -116,7 +154,7 @@ MOVED = {
         "the-folders-of-structlearn": "ARCHITECTURE.html#map-by-feature",
         "the-other-folders": "ARCHITECTURE.html#map-by-feature",
         "a-sweep": "ARCHITECTURE.html#a-study",
-        "the-copy-of-the-code": "rules/code-copy.html",
+        "the-copy-of-the-code": "reference/configuration/code.html",
         "interfaces": "CONTRIBUTING.html#interfaces",
         "decisions": "decisions.html",
     },

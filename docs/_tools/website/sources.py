@@ -15,11 +15,11 @@ NAVIGATION = {
         f"guides/{name}"
         for name in (
             *("paper", "tuning", "pretraining", "decentralized", "simulations"),
-            *("studies", "sweeps", "editing-code", "analysis"),
+            *("studies", "sweeps", "analysis"),
             *("custom-code", "custom-optimizer", "custom-exchange"),
             *("your-data", "fine-tune", "regularize", "smaller-model", "use-a-model"),
             *("own-loop", "prune-in-loop", "prepare", "trainer", "script"),
-            *("slurm", "slurm-site", "disk-space", "gpu", "slow-network", "large-models", "imagenet"),
+            *("slurm", "slurm-site", "gpu", "slow-network", "imagenet"),
             *("diagnostics", "troubleshooting"),
         )
     ),
@@ -33,7 +33,7 @@ NAVIGATION = {
     "Results": ("results", "Experiments <experiments/README>", "Benchmarks <benchmarks/README>", "references"),
     "Reference": (
         *(f"reference/{name}" for name in ("configuration", "commands", "python", "formats", "defaults")),
-        *(f"rules/{name}" for name in ("optimizers", "exchanges", "code-copy", "disk-space", "lost-files")),
+        *(f"rules/{name}" for name in ("optimizers", "exchanges")),
     ),
     "Project": (
         "CHANGELOG",
