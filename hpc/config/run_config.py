@@ -87,8 +87,8 @@ class Config:
     optimizer: OptimizerConfig = Sgd()
     """The update rule. A new run that names none gets `auto`, with these exceptions, which it reports:
 
-    - It gets `sgd` with any key of this section other than `clip_norm` and `clip_proximal`, with proximal steps, which
-      the pruning methods `norm` and `bn_lasso` take by default, or with a `schedule.max_lr` of 0.02 or more.
+    - It gets `sgd` with proximal steps, which the pruning methods `norm` and `bn_lasso` take by default without a
+      `target`, or with a `schedule.max_lr` of 0.02 or more.
     - Otherwise it gets `adamw` with `ema`, `swa`, `record.smoothness_every`, `exchange.momentum: reset`, a regularizer
       or pruner of your own, a lower `schedule.max_lr`, or a scheduler that is not from `torch.optim.lr_scheduler` or
       transformers, since that may set rates outright. The rate is 0.0001 for a model that comes from
@@ -96,7 +96,8 @@ class Config:
       layers, about 0.64 over the width for a built-in LSTM or transformer (0.01 at most), 0.003 for other
       built-in models, and 0.001 for your own.
 
-    A resumed run keeps its optimizer."""
+    Any key of this section other than `clip_norm` and `clip_proximal` needs `name`, because its meaning depends on the
+    optimizer. `submit` warns if the runs of a sweep get different defaults. A resumed run keeps its optimizer."""
     schedule: ScheduleConfig = ConstantSchedule()
     """Change of the learning rate over the run."""
     metrics: tuple[MetricConfig, ...] = ()

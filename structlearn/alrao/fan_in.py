@@ -30,11 +30,14 @@ def find_fan_ins(model: nn.Module) -> dict[Tensor, FanIn]:
 
     | layer | an output | its inputs |
     |---|---|---|
+    | linear, attention | a neuron | the inputs |
+    | convolution | a filter | the channels of its group times the kernel's size |
     | Alrao's heads | a logit of one head | the features |
     | recurrent | a gate of a cell | the layer's inputs and its state, in two tensors |
     | embedding | an entry | one, whatever the vocabulary |
     | transposed convolution | a channel at one position | the part of the kernel that the stride leaves it |
     | transformers' ``Conv1D`` | a column | the rows |
+    | any other parameter | a slice along its first axis | the entries of that slice |
 
     The logit of the right class has to rise by about log C above those of C classes. So with more than ten, its reach
     is log C / log 10. Without that, an MLP on 1,000 classes ended 2.5 points behind the uncapped one. Rejected: a cap

@@ -68,8 +68,9 @@ class AllRates(OptimizerMethod):
     """
     rescue: Flag = True
     """When the loss explodes, discard the step's gradients, and set the units that have grown most to zero for good.
-    false: train on, as in Wolinski 2020, so that the run can diverge. A copy of the output layer that overflows leaves
-    the mixture in either case."""
+    With C classes, that is a loss which is not finite, or reaches both 4 (1 + log C) and twice the first loss; it is
+    reported as that bound. false: train on, as in Wolinski 2020, so that the run can diverge. A copy of the output
+    layer that overflows leaves the mixture in either case."""
 
     has_own_loss = True
     has_unit_rates = True
@@ -155,7 +156,8 @@ class alrao(AllRates):
     The model gets several copies of its output layer (heads), each with another rate. It predicts with their average,
     weighted by how well each has predicted so far. In training mode, `run.model(x)` returns the outputs of all heads,
     for `run.loss`. With thousands of classes the heads are most of the model: `run.drop_heads()` keeps only the best. A
-    unit whose weights explode is given up, and the others continue, unless `rescue` is off.
+    unit whose weights explode is given up, and the others continue, unless `rescue` is off. Under `clip_units`, a
+    table of positions learns slowly if it is a bare parameter, so make it an ``nn.Embedding``.
 
     A tied output layer is untied, with a warning. In a model that was not tied, GPT-2's ``Conv1D`` has a rate for each
     input, not for each output. The output layer is a linear one, or a convolution of any dimension with kernel size 1.

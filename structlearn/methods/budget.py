@@ -60,6 +60,10 @@ class budget(UnitRemoval, SizeTarget):
     (Molchanov et al. 2019) for their cost. Counted sizes end at most 5 % below the budget, unless the widths are too
     coarse for that, and never above it. An impossible budget is refused before training.
 
+    A complex parameter counts two. FFTs count among the FLOPs, but units that pass through one are not pruned. FLOPs
+    are those of a batch of one sample. If the inputs' first axis does not hold separate samples, as with a graph's
+    nodes, the FLOPs of the whole batch are divided by its length.
+
     It says at the start how much it can remove, and why the largest other parts stay. After the last cut it lists the
     widths before and after, each under the first layer of its dependency group. So does any method with a `target`. In
     your own loop, these messages go to the logger `structlearn` if it shows INFO, and otherwise to stderr, unless you
@@ -82,8 +86,9 @@ class budget(UnitRemoval, SizeTarget):
     With `prepare`:
 
     - It needs an `example`, and the number of `steps`.
-    - Before the last cut, `export_model()` prunes its copy to the budget at once and warns, and `state_dict()` holds
-      the latest training inputs if units are merged.
+    - Before the last cut, `export_model()` prunes its copy to the budget at once and warns.
+    - `state_dict()` holds no training samples, so a cut within 128 samples after a resume can differ slightly from that
+      of an uninterrupted training.
     - Give `multiple_of=8` if you are warned about narrow convolutions. On a CPU, torch 2.16 can crash in the backward
       pass of a strided 1x1 convolution with 2 to 7 input channels, if it is compiled or channels-last. A run avoids
       this by itself.

@@ -93,6 +93,8 @@ class auto(ScheduleFreeMethod):
     **Layers.** Each layer counts as trained or as new. It is trained if a weight matrix has a stronger direction than
     random draws have, and new if its values look like an initialization. Other layers follow a neighbor. The first step
     reports the result, `optimizer.explain()` returns it for each parameter, and the option `pretrained` replaces it.
+    A layer that training has hardly changed counts as new, and so can a trained one without a bias. An initialization
+    with structure, such as a bilinear upsampling kernel, counts as trained.
 
     **Rate.** For either kind of layer, let w be the median root mean square of its initial matrices, and d their
     typical shorter side. Frozen layers do not count.
@@ -129,16 +131,20 @@ class auto(ScheduleFreeMethod):
       the first step. The rows in the batch factor b are those of one rank.
     - With T of 65 or more, an outer step, a parameter server or the exchange `none`, there is no factor, and a rank
       counts only its own rows. Nor is there a factor against an opponent. `averaged_ranks` replaces these choices.
+    - While gossip corrects the gradients for skewed data, there is a factor only if all ranks are neighbors, as up to
+      five are by default.
 
     **Recovery.** The gradient is checked every 16 steps (at first every 4), and the averaged weights are copied every
     64. If the gradient is not finite, or 1,000 times its usual size in two successive steps, training continues from
-    that copy with a third of the rate, at most five times. No batch is repeated.
+    that copy with a third of the rate, at most five times. No batch is repeated. Of that copy, large tensors are kept
+    in the CPU's memory.
 
     The state takes 12 bytes a parameter, plus the matrices that rotate the gradients into their eigenbases. That makes
     13.2 bytes for GPT-2 124M, and more for narrow layers.
 
     **16-bit weights and sparse gradients.** Steps of bfloat16 and float16 weights are computed in float32, and their
-    rounding errors are carried over to the next step. With sparse gradients, a step changes only the rows in use.
+    rounding errors are carried over to the next step. Changes from penalties or from other ranks are still rounded to
+    16 bits. With sparse gradients, a step changes only the rows in use.
 
     In your own loop, the notes of `schedule_free` apply, and:
 
@@ -212,8 +218,8 @@ class schedule_free(ScheduleFreeMethod):
     - In training mode, the parameters and copies of the model have the training weights. `optimizer.state_dict()` holds
       these too, for an exact resume. Loading other weights into the model starts a new average.
     - BatchNorm statistics are recomputed for the average, on the process's latest 1,024 training samples (at most 128
-      MiB). That takes forward passes, in the first `eval()` or `state_dict()` after a step. The state of the training
-      and of the optimizer contains these samples. Frozen BatchNorms keep their statistics.
+      MiB). That takes forward passes, in the first `eval()` or `state_dict()` after a step. No state dict holds these
+      samples, so the statistics differ slightly within 1,024 samples after a resume. Frozen BatchNorms keep theirs.
       A script that reads the `state_dict()` at least every fourth step, as for an EMA, gets the running statistics.
     - With `schedule_free`, keep the parameters in float32: 16 bits round the average away. Autocast is fine.
     """

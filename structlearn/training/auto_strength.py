@@ -3,7 +3,8 @@
 The rule is modeled on MacKay's (1992) evidence update, which sets a penalty by the effective number of parameters per
 sample. As in Akaike's criterion, validation loss minus training loss estimates that number. The constants were chosen
 on the development tasks of ``experiments/methods/auto_strength``. :mod:`structlearn.training.strength_guard` limits the
-rule.
+rule. Dropout stays off unless the validation loss falls below its first value, because its noise could keep the model
+from learning a weak signal.
 """
 
 import copy
