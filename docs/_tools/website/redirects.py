@@ -43,6 +43,23 @@ MOVED = {
         "scalp": "concepts/scalp.html#the-published-form",
         "shade": "concepts/shade.html#the-published-form",
     },
+    "guides/own-loop.html": {
+        "change-a-decision": "concepts/learning-rate.html#change-a-decision",
+        "add-methods": "guides/own-loop.html#prune-a-model",
+        "give-parameters-instead-of-a-model": "guides/own-loop.html#what-the-line-does-to-your-model",
+    },
+    "guides/prune-in-loop.html": {
+        "": "guides/own-loop.html#prune-a-model",
+        "averages-and-target-networks": "guides/own-loop.html#averages-and-target-networks",
+        "if-a-layer-is-not-pruned": "guides/smaller-model.html#if-a-layer-is-not-pruned",
+        "second-heads-and-optional-inputs": "guides/smaller-model.html#if-a-layer-is-not-pruned",
+    },
+    "guides/prepare.html": {"": "guides/own-loop.html#use-any-method"},
+    "guides/trainer.html": {"": "guides/own-loop.html#use-the-hugging-face-trainer"},
+    "concepts/alrao.html": {
+        "the-fan-in-of-the-cap": "concepts/alrao.html#how-our-default-differs",
+        "next-steps": "concepts/alrao.html#which-rates-were-useful",
+    },
     "guides/published.html": {
         "": "guides/studies.html#show-published-values",
         "columns": "reference/formats.html#columns-of-the-csv-file",

@@ -18,7 +18,7 @@ NAVIGATION = {
             *("studies", "sweeps", "analysis"),
             *("custom-code", "custom-optimizer", "custom-exchange"),
             *("your-data", "fine-tune", "regularize", "smaller-model", "use-a-model"),
-            *("own-loop", "prune-in-loop", "prepare", "trainer", "script"),
+            *("own-loop", "script"),
             *("slurm", "slurm-site", "gpu", "slow-network", "imagenet"),
             *("diagnostics", "troubleshooting"),
         )
