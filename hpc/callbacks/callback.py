@@ -61,6 +61,7 @@ class Callback:
 
     A hook may write to the weights. With ``auto`` and ``schedule_free``, a written entry is its own average, so masks
     and clamps hold in the evaluated and exported model. A tensor that is wholly rewritten in each step has no average.
+    Do not remove units in a hook: such a run can be neither resumed nor loaded.
 
     A callback may also have ``metrics(self)``, which returns numbers or scalar tensors by name. The run records them
     after ``on_epoch_end``, and with ``record.every_steps`` also after the last ``on_step_end`` of each row.

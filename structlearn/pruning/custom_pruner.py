@@ -26,6 +26,7 @@ class CustomPruner:
     the first one holds for all. With `sync`, a hook that changes weights or gradients must do the same on every rank. A
     run's best model is chosen among the epochs since the last cut, and early stopping waits for the first cut.
     With ``pruning.stopping_rule``, a run instead has the phases of the built-in methods with a penalty.
+    To cut every few steps, give the run `steps` and `evaluation.every_steps`, which then is an epoch.
 
     Example:
         >>> import structlearn, torch
@@ -100,5 +101,8 @@ class CustomPruner:
         return self._units.compute_scores(criterion)
 
     def zero_units(self, name: str, units: Tensor | Sequence[int]) -> None:
-        """Set the incoming weights of a group's units to zero, given their indices or a mask. They may grow again."""
+        """Set the incoming weights of a group's units to zero, given their indices or a mask. They may grow again.
+
+        In front of a BatchNorm, which divides by a unit's deviation, a zeroed unit gets a very large gradient.
+        """
         self._units.zero_units(name, units)

@@ -85,7 +85,11 @@ class Regularizer:
         return {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Load the result of :meth:`state_dict`."""
+        """Load the result of :meth:`state_dict`.
+
+        On another number of ranks, a custom regularizer gets that of the last, since the first may be a parameter
+        server that never trains.
+        """
 
 
 def has_hook_of(module: nn.Module, owner: type) -> bool:

@@ -36,7 +36,9 @@ MOVED = {
         "compare-your-own-method": "guides/custom-code.html",
         "an-optimizer-or-an-exchange": "guides/custom-code.html",
     },
-    "guides/custom-code.html": {"use-your-own-code-in-a-run": "guides/custom-code.html"},
+    "guides/custom-code.html": dict.fromkeys(
+        ("use-your-own-code-in-a-run", "use-your-own-method-model-or-data", "your-task"), "guides/custom-code.html"
+    ),
     "guides/published-methods.html": {
         "": "published-methods.html",
         "alrao": "concepts/alrao.html#the-published-form",
@@ -159,12 +161,13 @@ MOVED = {
             "guides/troubleshooting.html#common-symptoms",
         ),
     },
-    "guides/custom-optimizer.html": {
-        "what-the-trial-leaves-behind": "rules/optimizers.html#what-the-trial-leaves-behind",
-        "what-a-checkpoint-holds": "rules/optimizers.html#what-a-checkpoint-holds",
-        "what-the-closure-does": "rules/optimizers.html#what-the-closure-does",
-    },
-    "guides/custom-exchange.html": {"beside-other-features": "rules/exchanges.html#beside-other-features"},
+    "guides/custom-optimizer.html": dict.fromkeys(
+        ("what-the-trial-leaves-behind", "what-a-checkpoint-holds", "what-the-closure-does"),
+        "reference/configuration/optimizer.html#optimizer-custom",
+    ),
+    "rules/optimizers.html": {"": "reference/configuration/optimizer.html#optimizer-custom"},
+    "guides/custom-exchange.html": dict.fromkeys(("hooks", "beside-other-features"), "reference/python/extending.html"),
+    "rules/exchanges.html": {"": "reference/python/extending.html"},
     "guides/unequal-gpus.html": {"": "guides/slow-network.html#give-slow-ranks-fewer-batches"},
     "guides/slow-network.html": {"choose-how-ranks-exchange-their-updates": "guides/slow-network.html"},
     "ARCHITECTURE.html": {

@@ -31,10 +31,7 @@ NAVIGATION = {
         )
     ),
     "Results": ("results", "Experiments <experiments/README>", "Benchmarks <benchmarks/README>", "references"),
-    "Reference": (
-        *(f"reference/{name}" for name in ("configuration", "commands", "python", "formats", "defaults")),
-        *(f"rules/{name}" for name in ("optimizers", "exchanges")),
-    ),
+    "Reference": (*(f"reference/{name}" for name in ("configuration", "commands", "python", "formats", "defaults")),),
     "Project": (
         "CHANGELOG",
         "upgrading",

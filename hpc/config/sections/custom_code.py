@@ -74,8 +74,9 @@ class Loss(CustomSection):
     or a dict's `labels`. Only regularizers and augmentations that change labels turn these into class probabilities.
     Tables, images and texts have class numbers as targets, and a table's numbers have the shape (samples, targets). A
     loss that is an `nn.Module` is in evaluation mode while it scores, and has its state in the checkpoint. Its
-    parameters are trained with the model's. Each rank trains with its own buffers of the loss, and scores with those of
-    rank 0.
+    parameters are trained with the model's, unless you freeze them, which pruning, sparsity, Alrao and `compute.shard`
+    require. Each rank trains with its own buffers of the loss, and scores with those of rank 0. A custom loss must mask
+    out missing targets itself, which are NaN, or -100 among a table's labels.
 
     Its value on the validation samples selects the epoch, unless you give a `monitor`. The run scores the outputs too,
     by an accuracy or by RMSE and R², only where it is certain what they mean:
@@ -85,7 +86,8 @@ class Loss(CustomSection):
     - for the task that `data.task` states for custom data, or for a table's regression, if the outputs have its shape;
     - if `metrics` or `monitor` asks for such a score.
 
-    A class that the loss ignores (`ignore_index`) is left out of the accuracy, too.
+    A class that the loss ignores (`ignore_index`) is left out of the accuracy, too. The outputs of a final sigmoid or
+    softmax are scored as probabilities.
 
     At the start, the run calls the loss on trial batches to find its reduction:
 

@@ -355,7 +355,8 @@ class CustomModel(CustomSection):
     **Hugging Face models** for classification or segmentation get `num_labels` from the data. Give a causal language
     model `labels` equal to `input_ids`; the run detects the shift. A segmentation model gets its
     `semantic_loss_ignore_index` in place of -100. Pruning calls the model without labels, so an encoder-decoder needs
-    `decoder_input_ids` in the batch.
+    `decoder_input_ids` in the batch. On a GPU, the kernels that transformers would download are turned off, unless you
+    set `USE_HUB_KERNELS=1`.
 
     **Evaluation mode.** Submodules that are returned in `eval()` stay there, without dropout and regularizers, so a
     frozen backbone keeps its BatchNorm statistics. A model that is wholly in evaluation mode is trained as usual. So is

@@ -350,7 +350,18 @@ class CustomOptimizer(CustomSection, OptimizerSection):
 
     A constructor gets the model, or the named parameters, if it asks for these. For a wrapper, give its first argument
     as a key that names the optimizer to wrap. If the optimizer has `train()` and `eval()`, the run evaluates, selects
-    and exports the weights of `eval()`.
+    and exports the weights of `eval()`, with recomputed BatchNorm statistics; `ema` and `swa` are then refused. So is
+    `compute.shard`, with any custom optimizer.
+
+    - One that takes the model makes its own groups, so `groups`, `layer_decay` and `decay: weights` are refused. Trying
+      it needs memory for up to three copies of the model.
+    - One that adapts its `lr` keeps that rate, and a schedule multiplies it by each change of its factor.
+    - One that needs its `lr` as a tensor, or sparse gradients, gets these.
+    - One with quantized state in a tensor subclass rules out pruning, masks and exchanges other than `sync`. One that
+      updates only a flat copy of the weights rules out several ranks, pruning, masks, `ema` and `swa`.
+    - The global generators are seeded for each step, alike on all ranks of `sync`. Draw from torch's: those of numpy
+      and Python take up to a millisecond to seed, and make a step wait for the threads that read your data.
+    - If several ranks exchange gradients, it gets copies of them, which take as much memory as the weights.
 
     Before the first step, the run tries the optimizer on small stand-ins, and refuses it unless:
 
@@ -362,6 +373,17 @@ class CustomOptimizer(CustomSection, OptimizerSection):
     - With ``exchange.momentum: reset``, or gossip with `mix`: it can restart from a state of zeros. This excludes NAdam
       and Rprop.
     - With lottery tickets: it can restart from an empty state, if need be with the first entries of its groups.
+
+    That trial may leave changes in globals and class attributes, so keep no buffers there.
+
+    `restructure(cut)` is called once the parameters, and each `self.state[p][key]` with their axes, are pruned. It
+    prunes all other state, also a factor that has the shape of a square layer by chance, with
+    `cut.kept_entries(cut.name_of[p], axis)` or `cut.select(name, tensor)`. Under pruning, masks or an exchange of
+    weights, a copy of the weights, as in Lookahead, holds its difference from them between steps.
+
+    A checkpoint holds the `state_dict()`, and the attributes of the optimizer, of those that it wraps, and of its
+    parameters. structlearn pickles nothing, but an optimizer may unpickle bytes of its own, so resume a stranger's run
+    only if you trust it.
 
     On a resume with another number of ranks, what `state_dict()["state"]` has in the shape of a parameter is averaged;
     other state is that of the last rank.
@@ -379,7 +401,18 @@ class CustomOptimizer(CustomSection, OptimizerSection):
     at the present weights, and returns the loss. An option that names an optimizer class, such as
     ``base_optimizer: "torch.optim:SGD"``, is then passed as that class. A step waits for the device once, unless the
     optimizer changes a parameter in place before it calls the closure. Not with PowerSGD, or a group that has a
-    `name`. If the constructor has a parameter `closure`, that gets the value, unless `options` gives it one."""
+    `name`. If the constructor has a parameter `closure`, that gets the value, unless `options` gives it one.
+
+    - Each call repeats all batches of the step, with the same random numbers. Only the first pass updates BatchNorm,
+      and other state in buffers or in a `state_dict()`. A first call at unchanged weights costs no further pass.
+    - Under `sync`, each call averages gradients and loss over the ranks, so SAM sends twice the bytes of SGD. Under an
+      exchange of weights, it sends nothing.
+    - Penalties, masks and `clip_norm` act on each call's gradients, so avoid clipping with a line search. The returned
+      loss includes regularizers and built-in penalties. Under `float16`, a call that overflows is repeated at half the
+      scale.
+    - The record and the callbacks see the first pass, and a callback may not change its gradients.
+    - LBFGS rules out the removal of units, and ScaLP refuses state that it cannot rescale, such as SAM's copy of the
+      weights in `davda54/sam`."""
     create_graph: Annotated[Flag | None, IfNull(reason="the optimizer steps without a graph")] = None
     """Give the gradients a graph, so that the optimizer can differentiate them, as AdaHessian and Sophia-H do. It gets
     the Hessian of the step's loss, over all batches of `accumulate` and all ranks of `sync`, without the terms of

@@ -23,7 +23,20 @@ class CustomExchange:
 
     Override :meth:`after_backward`, :meth:`after_step` or both, and set the facts that differ from their defaults.
     Hooks run under ``torch.no_grad()``, also on a single rank. Keep all that changes during training in :attr:`state`.
-    Every wait for another rank has the training's deadline, and its bytes and seconds are counted.
+    Every wait for another rank has the training's deadline, and its bytes and seconds are counted. Only hooks can use
+    members such as :attr:`rank`; the constructor may set the facts, as in ``self.mixing_steps = tau``.
+
+    In a run, a step calls :meth:`after_backward`, the callbacks' `on_after_backward`, penalties and clipping, the
+    optimizer, the callbacks' `on_step_end`, and :meth:`after_step`. BatchNorm statistics stay on their rank, and are
+    averaged for evaluation. Other buffers follow rank 0. `SyncBatchNorm` acts as plain BatchNorm.
+
+    In your own loop:
+
+    - With :attr:`is_replicated`, all ranks must take the same number of steps, and load weights only together. Without
+      it, a rank that waits for the others keeps calling the hooks, with gradients of zero.
+    - With :meth:`after_backward`, a `GradScaler` needs an optimizer with ``fused=True``, so that all ranks skip the
+      same steps.
+    - Clipping in your script comes before the exchange, and `methods.clip` after it.
 
     Example:
         >>> import structlearn, torch
@@ -58,16 +71,27 @@ class CustomExchange:
     def initial_state(self) -> dict[str, Any]:
         """Return a new :attr:`state`: tensors, numbers and text, in dicts and lists. It must not communicate.
 
-        It is called when all ranks start from the same weights. After a cut it is called again, to replace only those
-        tensors whose shape no longer fits and which cannot be pruned. A resumed run calls it before it loads the
-        state. So it may also set attributes that follow from the rank or from the model's shape.
+        It is called whenever all ranks start from the same new weights, and the earlier state is then lost. That also
+        happens when `auto` recovers from divergence, a lottery ticket rewinds, or a run resumes with other ranks or
+        options; in your own loop, when a rank leaves, loads weights or unfreezes parameters.
+
+        A cut prunes vectors like that of :meth:`get_weights`, stacks of them, and tensors like a parameter, under its
+        name or in a list in the order of :attr:`parameters`. It then calls this hook again, to replace only the other
+        tensors whose shape no longer fits. A resumed run calls it before it loads the state. So it may also set
+        attributes that follow from the rank or from the model's shape. Other attributes that change cause a warning,
+        unless their names begin with an underscore.
         """
         return {}
 
     def after_backward(self) -> None:
         """Change the gradients, once they are accumulated, and before they are clipped. They have no loss scale.
 
-        Each of :attr:`parameters` has a dense gradient here, of zeros if this rank has not used it.
+        Each of :attr:`parameters` has a dense gradient here, of zeros if this rank has not used it. The optimizer skips
+        one that no replica has used, if its gradient stays zero.
+
+        With float16, an overflow skips this hook and the optimizer on all ranks that step together; a run still calls
+        :meth:`after_step`. With a closure, it is called in each pass from the same :attr:`state`, and only the last
+        pass's changes are kept.
         """
 
     def after_step(self) -> None:
@@ -142,11 +166,17 @@ class CustomExchange:
     # --- communication ---------------------------------------------------------------------------------
 
     def all_reduce(self, tensor: Tensor, op: Literal["sum", "mean"] = "sum") -> Tensor:
-        """Replace a tensor by its sum or mean over all ranks, in its own dtype, and return it."""
+        """Replace a tensor by its sum or mean over all ranks, in its own dtype, and return it.
+
+        `bytes_sent` counts it once. Like :meth:`all_gather`, it also works under torchrun.
+        """
         return self._attached().links.all_reduce(tensor, op)
 
     def all_gather(self, tensor: Tensor) -> Tensor:
-        """Return the tensors of all ranks, stacked along a new first axis. They must have the same shape and dtype."""
+        """Return the tensors of all ranks, stacked along a new first axis. They must have the same shape and dtype.
+
+        `bytes_sent` counts the tensor once for each other rank.
+        """
         return self._attached().links.all_gather(tensor)
 
     def send_receive(self, message: Any, *, to: int | None, source: int | None) -> Any:
@@ -160,7 +190,10 @@ class CustomExchange:
         return self._attached().links.send_receive(message, to, source)
 
     def send(self, message: Any, *, to: int) -> bool:
-        """Start sending a copy of a message to :meth:`on_message` of another rank, without waiting.
+        """Start sending a copy of a message to :meth:`on_message` of another rank, without waiting. It needs MPI.
+
+        `bytes_sent` counts the message with its header. Even on a fast network, it can take 35 ms to be noticed. Late
+        messages slow push-sum down, because mass that is on its way takes no steps.
 
         Returns:
             False if nothing is sent, because `to` is this rank, or because a message of an earlier step to that rank

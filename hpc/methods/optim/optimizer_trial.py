@@ -3,6 +3,10 @@
 The trial knows no classes: an optimizer passes if it does the right thing. A remedy that it names is one that it has
 tried, or one that removes the need. It leaves torch's compile cache, the global generators and the optimizer's shared
 variables as they were. It hides no warning, since one that is given only once would be lost.
+
+It sees state in globals, class attributes or closures only by its effect on the trial's steps. The same holds for an
+entry that the constructor makes in a dict and a step deletes, which is back after a resume. It does not undo changes
+within other shared objects, such as a global tensor or generator, nor what the optimizer prints or writes.
 """
 
 import math

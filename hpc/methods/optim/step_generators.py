@@ -1,4 +1,8 @@
-"""The random numbers of custom optimizers: the global generators, seeded for each step."""
+"""The random numbers of custom optimizers: the global generators, seeded for each step.
+
+``python_draws.py`` cannot look into compiled extensions or follow a computed name. If such code first draws from the
+generator of Python or numpy after the trial's steps, its numbers are not reproducible; it needs a generator of its own.
+"""
 
 from collections.abc import Callable, Sequence
 from functools import lru_cache
