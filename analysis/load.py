@@ -21,7 +21,6 @@ from structlearn.analysis.records.config_columns import config_columns
 from structlearn.analysis.records.cost_estimates import ESTIMATE_DTYPES, ESTIMATES, estimate_costs
 from structlearn.analysis.records.discovery import (
     RunLocation,
-    expand_path,
     is_collection,
     iter_prefetched,
     read_study_files,
@@ -78,6 +77,7 @@ from structlearn.analysis.run_costs import first_training_costs
 from structlearn.analysis.tuned_keys import find_tuned_keys
 from structlearn.arguments.code_versions import mixed_files
 from structlearn.arguments.exchange_labels import NO_EXCHANGE
+from structlearn.arguments.user_paths import expand_user_path
 
 _FRAME_DTYPES: dict[str, dict[str, str]] = {
     name: {column: "int64" if kind == "integer" else "float64" for column, kind in kinds.items()}
@@ -250,7 +250,7 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
         RecordError: If there is nothing to read, or if an unreadable run is an error.
     """
     given = [source] if isinstance(source, str | Path) else list(source)
-    sources = [expand_path(each) for each in given]
+    sources = [expand_user_path(each) for each in given]
     if len(sources) > 1:  # only absolute paths show what they have in common
         sources = [path.absolute() for path in sources]
     root = _common_root(sources)

@@ -11,8 +11,8 @@ import yaml
 
 from structlearn.analysis.exports import KINDS
 from structlearn.analysis.records.column_table import axis_costs
-from structlearn.analysis.records.discovery import expand_path
 from structlearn.arguments.figure_table import FIGURE_NAMES, PANEL_NAMES
+from structlearn.arguments.user_paths import expand_user_path
 
 OptionValues = str | Sequence[str] | Mapping[str, Any]
 """One or more command-line values. `{KEY: VALUE}` stands for `KEY=VALUE`, and `{KEY: [A, B]}` for `KEY=A,B`."""
@@ -57,7 +57,8 @@ def read_options(file: Path | str | None = None, **given: Any) -> ReportOptions:
     if file is not None:
         try:
             found = {
-                name: _validate_option(name, value) for name, value in _read_options_file(expand_path(file)).items()
+                name: _validate_option(name, value)
+                for name, value in _read_options_file(expand_user_path(file)).items()
             }
         except OptionError as error:
             raise OptionError(f"{file}: {error}") from None

@@ -43,7 +43,7 @@ from typing import Final, NamedTuple
 
 from structlearn.analysis.exports import csv_files, tensorboard_files, wandb_files
 from structlearn.analysis.load import Records
-from structlearn.analysis.records.discovery import expand_path
+from structlearn.arguments.user_paths import expand_user_path
 
 
 class _Exporter(NamedTuple):
@@ -85,7 +85,7 @@ def write(records: Records, kind: str, out: Path | str) -> Path:
         ExportError: If the kind is not one of KINDS, its library is not installed, or the folder cannot be written.
     """
     check_export_kind(kind)
-    folder, (files, _, earlier) = expand_path(out) / kind, _EXPORTERS[kind]
+    folder, (files, _, earlier) = expand_user_path(out) / kind, _EXPORTERS[kind]
     try:
         stale = set(folder.glob(earlier) if earlier else ())
         for name, content in files(records):

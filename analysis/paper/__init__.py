@@ -29,9 +29,9 @@ from structlearn.analysis.paper.notes import Note, Place, texts_for
 from structlearn.analysis.paper.published_rows import fit_published_values
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.stacked_sizes import stack_sizes
-from structlearn.analysis.records.discovery import expand_path
 from structlearn.analysis.report_options import OptionError, OptionValues
 from structlearn.analysis.what_ran import describe_custom_methods, list_names
+from structlearn.arguments.user_paths import expand_user_path
 
 if TYPE_CHECKING:
     from structlearn.analysis.paper.comparison import Comparison, Source
@@ -159,7 +159,7 @@ def _files_with_comments(table: "ScoreTable", file: Path, *details: str) -> dict
 
 
 def _output_file(out: Path | str, suffix: str) -> Path:
-    file = expand_path(out)
+    file = expand_user_path(out)
     if file.suffix != suffix:
         raise OptionError(f"out: got {out}; give the name of a file that ends in {suffix}")
     return file

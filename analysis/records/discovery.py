@@ -146,11 +146,6 @@ class FoundRuns(NamedTuple):
     planned: dict[Path, list[ListedRow]]
 
 
-def expand_path(path: Path | str) -> Path:
-    """Expand ``~`` and environment variables in a path, unless a file has exactly that name."""
-    return Path(path if os.path.lexists(path) else os.path.expanduser(os.path.expandvars(path)))  # noqa: PTH111 - never raises
-
-
 def find_runs(path: Path) -> Iterator[RunLocation]:
     """Yield the runs that `scan_runs` finds to have begun."""
     yield from scan_runs(path).locations

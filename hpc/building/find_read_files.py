@@ -8,7 +8,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.code_copy.data_checksums import MAX_NAMED_FILES, evenly_spaced, may_be_data
+from structlearn.arguments.even_spacing import evenly_spaced
+from structlearn.hpc.code_copy.data_checksums import MAX_NAMED_FILES, may_be_data
 from structlearn.hpc.code_copy.overlay.files import is_hidden, is_installed
 from structlearn.hpc.code_copy.overlay.journal import Journal
 from structlearn.hpc.config.data_files.image_roots import expand_pattern, is_pattern, is_shard

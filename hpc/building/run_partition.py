@@ -14,7 +14,7 @@ from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.partition.assignment import assign_ranks
 from structlearn.hpc.data.partition.class_counts import count_classes
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.data.trees.tree_samples import evenly_spaced
+from structlearn.hpc.data.trees.tree_samples import evenly_spaced_indices
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.state.components import RunPartition
@@ -60,7 +60,7 @@ def _known_labels(config: Config, dataset: DataSet, loader: BatchLoader) -> Indi
     labels = strata.astype(np.int64)
     if isinstance(config.data, CustomData) and config.data.collate_functions:
         # The labels may have been read through the user's function. One that sorts its batch has mixed them up.
-        checked = evenly_spaced(len(labels), CHECKED_LABELS)
+        checked = evenly_spaced_indices(len(labels), CHECKED_LABELS)
         batches = loader.indexed_batches([np.full(config.data.batch_size, index) for index in checked])
         for label, batch in zip(labels[checked], batches, strict=True):
             targets = split_batch(batch)[1]

@@ -59,6 +59,29 @@ def load_user_object(key: str, path: str) -> Any:
         raise ConfigError(f"{key}: {path} cannot be loaded ({error}); {advice}") from error
 
 
+def load_user_callable(key: str, path: str, argument: str) -> Callable[..., Any]:
+    """Return the function or callable object that a key names. A class is built without arguments.
+
+    Args:
+        key: the key, for error messages.
+        path: its value, ``package.module:name``.
+        argument: what the function gets, such as "a list", for error messages.
+
+    Raises:
+        ConfigError: there is no such object, its class needs arguments, or it cannot be called.
+    """
+    found = load_user_object(key, path)
+    try:
+        function: Callable[..., Any] = found() if isinstance(found, type) else found
+    except TypeError as error:
+        raise ConfigError(
+            f"{key}: {path} is a class that needs arguments ({error}); make an instance in your module, and name that"
+        ) from None
+    if not callable(function):
+        raise ConfigError(f"{key}: {path} is a {type(function).__name__}; name a function of {argument}")
+    return function
+
+
 def call_user_function(
     key: str, section: CustomSection, given: Mapping[str, Any], options: Mapping[str, Any] | None = None
 ) -> Any:

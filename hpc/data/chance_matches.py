@@ -11,7 +11,7 @@ from structlearn.hpc.data.dataset import Samples, TensorSamples
 from structlearn.hpc.data.sample_hashing import CHANCE_SHARE, Keys
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.tree_hash import split_sample
-from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
+from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced_indices
 
 _MARGIN: Final = 100
 """Matches must be so many times more frequent than by chance. Columns that depend on each other raise that chance."""
@@ -40,7 +40,7 @@ def exceeds_chance(share: float, count: int, samples: Samples, keys: Keys) -> bo
     """
     if not isinstance(samples, TensorSamples | TreeSamples):
         return count >= _MIN_FILES
-    some = evenly_spaced(len(keys), _READ_SAMPLES)
+    some = evenly_spaced_indices(len(keys), _READ_SAMPLES)
     table = _read_values(samples, some[np.unique(keys[some], return_index=True)[1]])
     return bool(share > _MARGIN * count * np.prod([_chance_of_equal(column) for column in table.T]))
 
@@ -62,7 +62,7 @@ def _read_values(samples: TensorSamples | TreeSamples, index: Indices) -> _Value
         else:
             inputs = split_sample(samples.reader.call(lambda: samples.read_samples(position))[0])[0]
         values = np.concatenate([np.zeros(1), *_numbers(inputs)])
-        return values[evenly_spaced(len(values), _READ_VALUES)]
+        return values[evenly_spaced_indices(len(values), _READ_VALUES)]
 
     rows = list(map(read_row, index[:, None]))
     width = max(map(len, rows))

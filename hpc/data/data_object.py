@@ -17,7 +17,7 @@ from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.sample_identity import MAX_READINGS
 from structlearn.hpc.data.trees.stream import is_stream
 from structlearn.hpc.data.trees.tree_hash import entry_checksums, hash_tree
-from structlearn.hpc.data.trees.tree_samples import evenly_spaced
+from structlearn.hpc.data.trees.tree_samples import evenly_spaced_indices
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.object_names import DATA_NAME
 
@@ -100,7 +100,7 @@ def some_samples(data: Any) -> Any:
         if is_array(part) and not isinstance(part, Tensor | list) and not is_stored(part):
             part = np.asarray(part)
         if not is_stream(part):
-            return [part[index] for index in evenly_spaced(len(part), _NUM_SAMPLES).tolist()]
+            return [part[index] for index in evenly_spaced_indices(len(part), _NUM_SAMPLES).tolist()]
     return None
 
 

@@ -25,7 +25,7 @@ from structlearn.hpc.data.trees.batcher import Batcher, Collate, UserCollate
 from structlearn.hpc.data.trees.collate_draws import UndeclaredCollate
 from structlearn.hpc.data.trees.pair_samples import PairSamples
 from structlearn.hpc.data.trees.part_collates import load_user_collate
-from structlearn.hpc.data.trees.tree_samples import FINGERPRINT_SAMPLES, TreeSamples, evenly_spaced
+from structlearn.hpc.data.trees.tree_samples import FINGERPRINT_SAMPLES, TreeSamples, evenly_spaced_indices
 from structlearn.hpc.data.workers.pool import WorkerJob, check_importable
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.tasks.batch_tree import Batch
@@ -88,7 +88,7 @@ def _whole(kind: type[TreeSamples], dataset: Any, part: PartName, batcher: Batch
 
 def _use_once(samples: TreeSamples) -> None:
     """Read and collate a few samples, since the user's code may build its generators only when it needs them."""
-    first, *_ = samples.read_samples(evenly_spaced(len(samples), FINGERPRINT_SAMPLES))
+    first, *_ = samples.read_samples(evenly_spaced_indices(len(samples), FINGERPRINT_SAMPLES))
     for training in (False, True):
         if callable(samples.batcher.choose_collate(training=training)):
             samples.batcher.make_batch([first] * 2, 0, f"a batch of {samples.part!r}", training=training)

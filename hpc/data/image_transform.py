@@ -4,13 +4,13 @@ import threading
 import zlib
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
-from structlearn.hpc.config.user_code import describe_user_error, load_user_object
+from structlearn.hpc.config.user_code import describe_user_error, load_user_callable
 from structlearn.hpc.data.reading.own_generators import find_own_generators, seed_own_generators
 from structlearn.hpc.data.reading.reader_threads import drawing_in_turn
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
@@ -44,7 +44,7 @@ class ImageTransform:
     def __init__(self, name: str, size: int, deadline_s: float | None) -> None:
         self._label, self._deadline_s = f"{TRANSFORM_KEY}: {name}", deadline_s
         with seeded_global_rngs(0):
-            self._function = _load_transform(name)
+            self._function = load_user_callable(TRANSFORM_KEY, name, "a PIL image")
             for seed in range(_FIRST_USES):
                 self._apply(Image.fromarray(_trial_image(size)), seed, lambda: "a trial image")
         self._generators = find_own_generators(self._function)
@@ -103,17 +103,3 @@ class ImageTransform:
 
 def _trial_image(size: int) -> npt.NDArray[np.uint8]:
     return np.random.default_rng(0).integers(0, 256, (size, size, 3), np.uint8)
-
-
-def _load_transform(name: str) -> Callable[[Image.Image], Any]:
-    found = load_user_object(TRANSFORM_KEY, name)
-    try:
-        function: Callable[[Image.Image], Any] = found() if isinstance(found, type) else found
-    except TypeError as error:
-        raise ConfigError(
-            f"{TRANSFORM_KEY}: {name} is a class that needs arguments ({error}); make an instance in your module, "
-            f"and name that"
-        ) from None
-    if not callable(function):
-        raise ConfigError(f"{TRANSFORM_KEY}: {name} is a {type(function).__name__}; name a function of a PIL image")
-    return function

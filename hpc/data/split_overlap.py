@@ -25,7 +25,7 @@ from structlearn.hpc.data.sample_history import sample_keys
 from structlearn.hpc.data.split_facts import COPIES_KEY
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree, split_sample
-from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
+from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced_indices
 
 READ_OVERLAP_KEY: Final = "leaves_out_read_overlap"
 """Key in a dataset's metadata: training leaves out held-out samples that only reading them has shown."""
@@ -195,7 +195,7 @@ def _are_same_samples(train: Samples, index: Indices, part: Samples, held: Indic
 
 def _compare_samples(train: Samples, index: Indices, part: Samples, held: Indices) -> tuple[bool, bool]:
     """Return whether most of some pairs of samples agree in their inputs, and whether most agree in their targets."""
-    some = evenly_spaced(len(index), _COMPARED_SAMPLES)
+    some = evenly_spaced_indices(len(index), _COMPARED_SAMPLES)
     agree = _hash_inputs_and_targets(train, index[some]) == _hash_inputs_and_targets(part, held[some])
     inputs, targets = agree.mean(0) > _MIN_AGREEMENT
     return bool(inputs), bool(targets)

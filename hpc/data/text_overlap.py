@@ -15,7 +15,7 @@ from structlearn.hpc.data.dataset import RawDataset, TensorSamples
 from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.data.reading.lazy_rows import BLOCK_VALUES
 from structlearn.hpc.data.sample_hashing import Keys, hash_rows
-from structlearn.hpc.data.trees.tree_samples import evenly_spaced
+from structlearn.hpc.data.trees.tree_samples import evenly_spaced_indices
 
 _BLOCK: Final = 64
 """So many tokens or characters are rarely equal by chance."""
@@ -72,7 +72,7 @@ def _share_found(part: TensorSamples, rows: range, trained: Keys) -> float:
     windows = -(-size // part.inputs.shape[1])
     if len(rows) < windows:
         return 0.0
-    starts = rows.start + evenly_spaced(len(rows) - windows + 1, _PASSAGES)
+    starts = rows.start + evenly_spaced_indices(len(rows) - windows + 1, _PASSAGES)
     passages = torch.stack([part.inputs[start : start + windows].flatten()[:size] for start in starts.tolist()])
     keys = hash_rows(passages.unfold(1, _BLOCK, 1).flatten(0, 1)).reshape(len(passages), -1)
     occurrences = (np.searchsorted(trained, keys, side="right") - np.searchsorted(trained, keys)).sum(1)

@@ -7,9 +7,10 @@ report a small message as sent before it arrives, so GoSGD and custom exchanges 
 """
 
 from abc import abstractmethod
+from collections.abc import Sequence
 from functools import partial
 from statistics import fmean
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from torch import nn
 
@@ -30,6 +31,11 @@ MAX_STEPS_PER_ROUND: Final = 4.0
 """The lowest limit for strategies whose loss of accuracy was not measured. A fast link needs one or two steps."""
 MATCH_BUFFERS_EVERY: Final = 32
 """Steps per rank after which the ranks pause at the latest, if training changes buffers that are never averaged."""
+
+
+def state_with_equal_mass(states: Sequence[dict[str, Any]], rank: int, ranks: int) -> tuple[dict[str, Any], float]:
+    """Return the result of :meth:`Exchange.state_after_rank_loss` for a strategy whose ranks all have the same mass."""
+    return {"counters": {**states[rank]["counters"], "mass": 1 / len(states)}}, 1 - len(states) / ranks
 
 
 class AsynchronousExchange(Exchange):

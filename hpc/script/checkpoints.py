@@ -8,14 +8,12 @@ A tuple in the encoded form is always `(kind, content)`. Decoding builds only th
 """
 
 import json
-import random
 import re
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-import numpy as np
 import torch
 
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager, LoadedCheckpoint
@@ -27,6 +25,7 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.runtime.path_checks import is_existing_folder
 from structlearn.hpc.script.ranks import ScriptRanks
 from structlearn.torch_utils.leaf_values import LEAF_DECODERS, encode_leaf
+from structlearn.torch_utils.restore_state import get_python_rng_states, set_python_rng_states
 from structlearn.torch_utils.state_tree import unflatten_state
 
 KEEP: Final = 2
@@ -89,14 +88,14 @@ def _next_number(run_dir: Path) -> int:
 
 def get_rng_states() -> dict[str, Any]:
     """Return the states of the global generators: Python's, numpy's, and torch's on the CPU and the current GPU."""
-    states = {"random": random.getstate(), "numpy": np.random.get_state(), "torch": torch.get_rng_state()}  # noqa: NPY002
+    python_state, numpy_state = get_python_rng_states()
+    states = {"random": python_state, "numpy": numpy_state, "torch": torch.get_rng_state()}
     return states | ({"cuda": torch.cuda.get_rng_state()} if torch.cuda.is_initialized() else {})
 
 
 def set_rng_states(states: Mapping[str, Any]) -> None:
     """Restore what :func:`get_rng_states` returned."""
-    random.setstate(states["random"])
-    np.random.set_state(states["numpy"])  # noqa: NPY002
+    set_python_rng_states(states["random"], states["numpy"])
     torch.set_rng_state(states["torch"])
     if "cuda" in states and torch.cuda.is_available():
         torch.cuda.set_rng_state(states["cuda"])

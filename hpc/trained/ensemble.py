@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from structlearn.arguments.user_paths import expand_user_path
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.config.sections.metrics import MetricConfig
-from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.data.dataset import PartName, TensorSamples, split_of
 from structlearn.hpc.data.image_preprocessing import sample_shape
 from structlearn.hpc.data.sample_history import SampleRole, sample_keys

@@ -7,9 +7,9 @@ from typing import Any
 import torch
 from torch import nn
 
+from structlearn.arguments.user_paths import expand_user_path
 from structlearn.folding.output_rescaling import rescale_by_hook, rescale_outputs
 from structlearn.hpc.config.sections.data import Tabular
-from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.data.channels_first import MOVED_KEY
 from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.reading.rng import seeded_global_rngs

@@ -13,10 +13,10 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from structlearn.arguments.user_paths import expand_user_path
 from structlearn.hpc.config.data_files.plain_text import parse_encoding
 from structlearn.hpc.config.sections.data import CustomData, Tabular, TextFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.data.channels_first import choose_channels
 from structlearn.hpc.data.dataset import Samples, TensorSamples
 from structlearn.hpc.data.other_shapes import check_target_shape

@@ -4,11 +4,11 @@ from collections.abc import Mapping, Sequence
 from os import PathLike
 from typing import Any
 
+from structlearn.arguments.user_paths import expand_user_path
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.python_values import convert_argument, find_objects
 from structlearn.hpc.config.sections.metrics import MetricConfig
 from structlearn.hpc.config.user_input import normalize_input
-from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError

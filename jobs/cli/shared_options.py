@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from structlearn.hpc.config.user_paths import expand_user_path
+from structlearn.arguments.user_paths import expand_user_path
 from structlearn.hpc.runtime.errors import ConfigError
 
 # Copies of ClusterName (jobs/clusters/backends.py) and ProgressMode (hpc/config/run_config.py). Importing those would

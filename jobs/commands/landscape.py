@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.arguments.user_paths import expand_user_path
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.sections.compute import Compute
-from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.machine.launcher import detect_launch
 from structlearn.hpc.runtime.console import format_count, print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RunError

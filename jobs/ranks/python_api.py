@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, get_args
 
+from structlearn.arguments.user_paths import expand_user_path
 from structlearn.hpc.code_copy.overlay.programs import OVERLAY_VARIABLE, STARTUP_FOLDER
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.exchange_warnings import compression_warnings
@@ -25,7 +26,6 @@ from structlearn.hpc.config.overrides import check_one_length, set_dotted_key
 from structlearn.hpc.config.python_values import convert_argument, find_objects
 from structlearn.hpc.config.required_keys import check_required_keys
 from structlearn.hpc.config.run_config import Config, ProgressMode
-from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.machine.launcher import RANKS_VARIABLE, detect_launch
 from structlearn.hpc.machine.thread_binding import restore_cores, unset_binding_variables, without_binding_variables
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, is_resumable, read_status

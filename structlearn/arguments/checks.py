@@ -3,7 +3,7 @@
 Every message gives the value that was passed, the values that are allowed, and the fix.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from math import isfinite
 from numbers import Integral
@@ -14,9 +14,12 @@ def check_choice(what: str, given: str, allowed: Iterable[str]) -> None:
     names = list(allowed)
     if given in names:
         return
+    raise ValueError(f"unknown {what} {_with_suggestion(given, names)}; use one of: {', '.join(names)}")
+
+
+def _with_suggestion(given: str, names: Sequence[str]) -> str:
     near = get_close_matches(str(given), names, n=1)
-    hint = f" (did you mean {near[0]!r}?)" if near else ""
-    raise ValueError(f"unknown {what} {given!r}{hint}; use one of: {', '.join(names)}")
+    return f"{given!r} (did you mean {near[0]!r}?)" if near else repr(given)
 
 
 def check_count(what: str, given: int) -> int:
@@ -40,6 +43,25 @@ def check_positive(what: str, given: float, *, zero: bool = False) -> float:
     if not (isfinite(given) and (given > 0 or (zero and given == 0))):
         raise ValueError(f"{what} must be {'at least' if zero else 'above'} 0, got {given!r}")
     return float(given)
+
+
+def check_layer_factors(
+    factors: Mapping[str, float], layers: Sequence[str], *, if_empty: str, describe_unknown: Callable[[str], str]
+) -> None:
+    """Raise ValueError unless `factors` gives some of a method's `layers` a factor of at least 0.
+
+    Args:
+        factors: the option ``factors``.
+        layers: the names that it may have.
+        if_empty: what the method would do without any layer, for the error.
+        describe_unknown: returns the error for another name, which it gets quoted and with a suggestion.
+    """
+    if not factors:
+        raise ValueError(f"factors names no layer, so {if_empty}; name some of: {', '.join(layers)}")
+    for layer, factor in factors.items():
+        if layer not in layers:
+            raise ValueError(describe_unknown(_with_suggestion(layer, layers)))
+        check_positive(f"the factor of {layer!r}", factor, zero=True)
 
 
 def check_interval(what: str, low: float, high: float) -> tuple[float, float]:

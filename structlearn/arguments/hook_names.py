@@ -1,11 +1,12 @@
 """The check that a user's class has no hook which would never be called. All kinds of custom code share it."""
 
 import inspect
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from difflib import get_close_matches
-from types import CodeType, FunctionType, MappingProxyType
+from types import FunctionType, MappingProxyType
 from typing import Any, Final, cast
 
+from structlearn.arguments.bytecode import used_names
 from structlearn.arguments.signatures import read_signature
 
 _HOOK_PREFIXES: Final = ("on_", "before_", "after_", "pre_step", "post_step")
@@ -110,16 +111,6 @@ def _is_helper(name: str, classes: list[type]) -> bool:
             method = value.fget if isinstance(value, property) else value
             if isinstance(method, FunctionType | classmethod | staticmethod):
                 function = inspect.unwrap(cast("Any", method))
-                if inspect.isfunction(function) and name in _used_names(function.__code__):
+                if inspect.isfunction(function) and name in used_names(function.__code__):
                     return True
     return False
-
-
-def _used_names(code: CodeType) -> Iterator[str]:
-    """Yield the attributes that compiled code uses, and its strings, which ``getattr`` may be given."""
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _used_names(constant)
-        elif isinstance(constant, str):
-            yield constant

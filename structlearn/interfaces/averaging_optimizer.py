@@ -97,7 +97,7 @@ class OptimizerAverage(WeightAverage):
     def after_step(self, optimizer: Optimizer) -> None:
         """Count the step."""
         self.steps += 1
-        self.frozen = [name for name, norm in self._norms.items() if not norm.training]
+        self._note_frozen_norms(self._norms)
 
     def lead(self, parameter: Tensor) -> Tensor | None:
         """Return a parameter minus its average; None if it has taken no step."""

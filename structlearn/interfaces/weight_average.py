@@ -1,5 +1,6 @@
 """The interface of step hooks that keep an average of the weights, which is evaluated and exported in their place."""
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from structlearn.interfaces.step_hook import StepHook
@@ -49,3 +50,7 @@ class WeightAverage(StepHook):
 
     def replace_if_diverged(self, model: "nn.Module") -> None:
         """Load the last good state, if there is one, into a model in which :meth:`finalize` has left NaN."""
+
+    def _note_frozen_norms(self, norms: "Mapping[str, nn.Module]") -> None:
+        """Set :attr:`frozen` after a step, from the model's BatchNorms by name."""
+        self.frozen = [name for name, norm in norms.items() if not norm.training]

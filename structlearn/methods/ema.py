@@ -78,7 +78,7 @@ class MovingAverage(WeightAverage):
             split = [name.rpartition(".") for name in self.values]
             self._slots = [(self.model.get_submodule(layer), name) for layer, _, name in split]
         self.steps, self.is_outdated = self.steps + 1, False
-        self.frozen = [name for name, norm in self._norms.items() if not norm.training]
+        self._note_frozen_norms(self._norms)
         with torch.no_grad():
             current = [getattr(module, name) for module, name in self._slots]
             for index, ((name, average), value) in enumerate(zip(self.values.items(), current, strict=True)):

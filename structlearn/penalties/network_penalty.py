@@ -1,14 +1,13 @@
 """A penalty on the layers of any model, in any training loop."""
 
 from collections.abc import Mapping
-from difflib import get_close_matches
 from typing import Any, Final, Literal
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from structlearn.arguments import method_defaults as defaults
-from structlearn.arguments.checks import check_choice, check_positive
+from structlearn.arguments.checks import check_choice, check_layer_factors, check_positive
 from structlearn.interfaces.step_hook import StepHook
 from structlearn.penalties.layer_factors import FACTOR_RULES, Rule, group_norm_factors, l1_factor, l2_factor
 from structlearn.penalties.penalized_layers import (
@@ -209,16 +208,11 @@ def _check_layers(model: nn.Module, name: Name, factors: Factors) -> None:
         )
     if isinstance(factors, str):
         return
-    if not factors:
-        raise ValueError(f"factors names no layer, so nothing would be penalized; name some of: {', '.join(found)}")
-    for layer, factor in factors.items():
-        if layer not in found:
-            near = get_close_matches(layer, found, n=1)
-            hint = f" (did you mean {near[0]!r}?)" if near else ""
-            raise ValueError(
-                f"factors names the layer {layer!r}{hint}, which {name} does not have here; it has: {', '.join(found)}"
-            )
-        check_positive(f"the factor of {layer!r}", factor, zero=True)
+
+    def describe_unknown(layer: str) -> str:
+        return f"factors names the layer {layer}, which {name} does not have here; it has: {', '.join(found)}"
+
+    check_layer_factors(factors, found, if_empty="nothing would be penalized", describe_unknown=describe_unknown)
 
 
 def _parameter_signature(model: nn.Module) -> list[Any]:

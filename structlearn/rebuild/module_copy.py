@@ -9,11 +9,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 from torch import Tensor, nn
 
+from structlearn.arguments.bytecode import nested_code
 from structlearn.rebuild.layer_description import named_tensors
 from structlearn.torch_utils.attribute_owners import MAX_ENTRIES, own_attributes, package_of
 from structlearn.torch_utils.restore_state import override_attribute
@@ -190,10 +191,8 @@ def _content(cell: CellType) -> Any:
 
 def _used_globals(function: FunctionType) -> dict[str, Any]:
     """Return the global variables that a function, or one within it, loads."""
-    found, codes = dict[str, Any](), [function.__code__]
-    while codes:
-        code = codes.pop()
-        codes += [each for each in code.co_consts if isinstance(each, CodeType)]
+    found = dict[str, Any]()
+    for code in nested_code(function.__code__):
         names = {each.argval for each in dis.get_instructions(code) if each.opname == "LOAD_GLOBAL"}
         found |= {name: function.__globals__[name] for name in names & function.__globals__.keys()}
     return found

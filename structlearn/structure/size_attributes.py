@@ -5,13 +5,14 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
 from inspect import unwrap
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 
+from structlearn.arguments.bytecode import used_names
 from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 _SIZED_BY_WEIGHTS = (nn.Linear, TransposedLinear, _ConvNd, _NormBase, nn.Embedding, nn.RNNBase, nn.MultiheadAttention)
@@ -89,12 +90,8 @@ def names_in_code(bases: tuple[type, ...], method: str | None = None) -> frozens
     ]
     getters = [each.fget if isinstance(each, property) else each for each in methods]
     functions = [unwrap(each) for each in getters if isinstance(each, FunctionType)]
-    waiting, found = [each.__code__ for each in functions if isinstance(each, FunctionType)], set[object]()
-    while waiting:
-        code = waiting.pop()
-        found.update(code.co_names, (each for each in code.co_consts if isinstance(each, str)))
-        waiting += [each for each in code.co_consts if isinstance(each, CodeType)]
-    return frozenset(found)
+    codes = [each.__code__ for each in functions if isinstance(each, FunctionType)]
+    return frozenset(name for code in codes for name in used_names(code))
 
 
 def _integers(holder: Any, depth: int) -> Iterator[tuple[tuple[str | int, ...], int]]:

@@ -199,15 +199,25 @@ def preserve_rng_state(network: nn.Module | torch.device) -> Iterator[None]:
         yield
 
 
+def get_python_rng_states() -> tuple[Any, Any]:
+    """Return the states of the global generators of Python and numpy."""
+    return random.getstate(), np.random.get_state()  # noqa: NPY002 - user code may draw from it
+
+
+def set_python_rng_states(python_state: Any, numpy_state: Any) -> None:
+    """Restore what :func:`get_python_rng_states` returned."""
+    random.setstate(python_state)
+    np.random.set_state(numpy_state)  # noqa: NPY002 - user code may draw from it
+
+
 @contextmanager
 def preserve_python_rng_state() -> Iterator[None]:
     """Restore the global generators of Python and numpy on exit."""
-    python_state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002 - user code may draw from it
+    states = get_python_rng_states()
     try:
         yield
     finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)  # noqa: NPY002 - as above
+        set_python_rng_states(*states)
 
 
 def seed_generators(network: nn.Module | torch.device, seed: int) -> None:

@@ -15,10 +15,11 @@ OPTIONS = {
     for name in ("", ".auto_declarations", ".method_defaults", ".option_error", ".prior_data", ".sizes", ".spellings")
 }
 OPTIONS |= {"structlearn.interfaces", "structlearn.interfaces.step_hook", "structlearn.interfaces.weight_average"}
-OPTIONS |= {"structlearn.arguments.hook_names", "structlearn.arguments.signatures"}
+OPTIONS |= {"structlearn.arguments.bytecode", "structlearn.arguments.hook_names", "structlearn.arguments.signatures"}
 LABELS = {
     "structlearn.arguments.code_versions",
     "structlearn.arguments.conditions",
+    "structlearn.arguments.even_spacing",
     "structlearn.arguments.exchange_labels",
     "structlearn.arguments.figure_table",
     "structlearn.arguments.ladder_file",
@@ -32,6 +33,7 @@ LABELS = {
     "structlearn.arguments.tuning_file",
     "structlearn.arguments.tuning_messages",
     "structlearn.arguments.used_values",
+    "structlearn.arguments.user_paths",
 }
 
 

@@ -13,7 +13,6 @@ from functools import partial
 from itertools import islice
 from types import (
     BuiltinMethodType,
-    CodeType,
     FunctionType,
     MemberDescriptorType,
     MethodType,
@@ -25,6 +24,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
+from structlearn.arguments.bytecode import nested_code
 from structlearn.hpc.code_copy.overlay.files import is_installed
 
 OwnGenerator = random.Random | np.random.Generator | np.random.RandomState | torch.Generator
@@ -161,14 +161,6 @@ def _function_referents(function: FunctionType) -> Iterator[Any]:
             yield value
             if type(value) is ModuleType and _is_users(value):
                 yield from _named(vars(value), names)
-
-
-def nested_code(code: CodeType) -> Iterator[CodeType]:
-    """Yield code, and that of its lambdas and comprehensions."""
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from nested_code(constant)
 
 
 def _named(variables: Mapping[str, Any], names: Iterable[str]) -> list[Any]:

@@ -5,7 +5,6 @@ numbers again. Also, dropout uses torch's global CPU generator, so a loader thre
 training. Such a thread has the generators of ``thread_rng.py``.
 """
 
-import random
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -18,6 +17,7 @@ from structlearn.hpc.data.reading.thread_rng import seed_python_and_numpy
 from structlearn.hpc.runtime.errors import ReadTimeoutError
 from structlearn.torch_utils.restore_state import (
     current_device,
+    get_python_rng_states,
     preserve_python_rng_state,
     preserve_rng_state,
     seed_generators,
@@ -107,5 +107,5 @@ def seeded_beside_readers(seed: int, device: torch.device, deadline_s: float | N
 
 def python_rng_position() -> Any:
     """Return a value that changes with each draw from the global generator of Python or numpy."""
-    _, key, *rest = np.random.get_state()  # noqa: NPY002 - users draw from it
-    return random.getstate(), np.asarray(key).tobytes(), rest
+    python_state, (_, key, *rest) = get_python_rng_states()
+    return python_state, np.asarray(key).tobytes(), rest

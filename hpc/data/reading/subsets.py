@@ -1,4 +1,8 @@
-"""Datasets that select the samples of another."""
+"""Datasets that select the samples of another.
+
+:func:`is_subset` serves to find what a dataset declares, such as its classes. Reading bypasses only torch's own class,
+since a subclass may change the samples. Pairs are hashed by their index behind any subclass: stored runs rely on it.
+"""
 
 from typing import Any
 

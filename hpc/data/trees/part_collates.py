@@ -8,7 +8,7 @@ import numpy as np
 from torch import Tensor
 
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.config.user_code import load_user_object
+from structlearn.hpc.config.user_code import load_user_callable
 from structlearn.hpc.data.custom.arrays import Array
 from structlearn.hpc.data.custom.target_encoding import are_soft_labels
 from structlearn.hpc.data.dataset import PartName
@@ -18,8 +18,7 @@ from structlearn.hpc.data.trees.collate_draws import UndeclaredCollate, call_and
 from structlearn.hpc.data.trees.stream import UserStream
 from structlearn.hpc.data.trees.targets import Part
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
-from structlearn.hpc.data.trees.tree_samples import evenly_spaced
-from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.data.trees.tree_samples import evenly_spaced_indices
 from structlearn.tasks.batch_tree import Batch
 
 AUGMENTS_KEY: Final = "collate_augments"
@@ -63,17 +62,7 @@ def load_collate(config: CustomData, part: PartName = "train", *, augments: bool
 
 def load_user_collate(key: str, name: str) -> UserCollate:
     """Return the function that a key of the section ``data`` names. Raises ConfigError."""
-    found = load_user_object(f"data.{key}", name)
-    try:
-        collate = found() if isinstance(found, type) else found
-    except TypeError as error:
-        raise ConfigError(
-            f"data.{key}: {name} is a class that needs arguments ({error}); make an instance in your module, and name "
-            f"that"
-        ) from None
-    if not callable(collate):
-        raise ConfigError(f"data.{key}: {name} is a {type(collate).__name__}; name a function of a list")
-    return UserCollate(key, name, collate)
+    return UserCollate(key, name, load_user_callable(f"data.{key}", name, "a list"))
 
 
 def _named_key(config: CustomData) -> str | None:
@@ -139,7 +128,7 @@ def _trial_samples(train: Part, count: int) -> list[Any]:
     if isinstance(train, UserStream):
         samples = train.first_samples(count)
     else:
-        samples = train.reader.call(lambda: train.read_samples(evenly_spaced(len(train), count)))
+        samples = train.reader.call(lambda: train.read_samples(evenly_spaced_indices(len(train), count)))
     return [samples[number % len(samples)] for number in range(count)]
 
 

@@ -5,7 +5,6 @@ samples. A *position* is an index into that sequence. Every rank reads all of it
 """
 
 import copy
-import random
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -26,6 +25,7 @@ from structlearn.hpc.data.trees.batcher import Batcher
 from structlearn.hpc.data.trees.tree_hash import VARIES, Checksums, entry_checksums, hash_tree, split_sample
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.migrations.stream_bookmark import upgrade_pass_state
+from structlearn.torch_utils.restore_state import get_python_rng_states, set_python_rng_states
 from structlearn.torch_utils.seeding import seed_for
 
 CHUNK: Final = 64
@@ -131,16 +131,14 @@ class StreamPass:
         self._loaded: Any = None
         key = ("train", "valid", "test").index(split_of(stream.part))
         self._torch_rng = ThreadLocalRng(seed_for(stream.batcher.seed, "data", key, number))
-        self._states = _rng_states()
+        self._states = get_python_rng_states()
 
     def take(self, count: int) -> list[Any]:
         """Return the next samples; fewer at the end. Raises RunError if the stream raises an error."""
         stream, reader, samples = self._stream, self._stream.batcher.reader, list[Any]()
         if self._ended:
             return samples
-        python_state, numpy_state = self._states
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)  # noqa: NPY002 - users draw from it
+        set_python_rng_states(*self._states)
         try:
             with self._torch_rng.activate():
                 if self._samples is None:
@@ -154,7 +152,7 @@ class StreamPass:
                 f"{stream.batcher.name}: sample {self.count + len(samples)} of the stream {stream.part!r} cannot be "
                 f"read: {describe_user_error(error)}{_NODE_ADVICE if 'nodesplitter' in str(error) else ''}"
             ) from error
-        self._states, self._ended = _rng_states(), len(samples) < count
+        self._states, self._ended = get_python_rng_states(), len(samples) < count
         self.count += len(samples)
         return samples
 
@@ -187,10 +185,6 @@ class StreamPass:
         self._loaded, self.count, self._ended = state["stream"], state["count"], state["ended"]
         self._states = state["python"], state["numpy"]
         self._torch_rng.load_state_dict(state["torch"])
-
-
-def _rng_states() -> tuple[Any, Any]:
-    return random.getstate(), np.random.get_state()  # noqa: NPY002 - users draw from it
 
 
 @dataclass(frozen=True, eq=False)

@@ -17,7 +17,7 @@ from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.data.trees.stream import CHUNK, EpochRefusedError, UserStream
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
-from structlearn.hpc.data.trees.tree_samples import MAX_HASHED_SAMPLES, TreeSamples, evenly_spaced
+from structlearn.hpc.data.trees.tree_samples import MAX_HASHED_SAMPLES, TreeSamples, evenly_spaced_indices
 from structlearn.hpc.runtime.errors import ConfigError
 
 MIN_DISTINCT_SHARE: Final = 0.9
@@ -115,7 +115,7 @@ def hash_targets(stream: UserStream, limit: int, number: int = 0) -> list[int]:
 
 def hash_part(part: TreeSamples) -> list[int]:
     """Return the hashes of a part's samples; of some of them if there are many that must be read."""
-    index = evenly_spaced(len(part), len(part) if part.in_memory else MAX_HASHED_SAMPLES)
+    index = evenly_spaced_indices(len(part), len(part) if part.in_memory else MAX_HASHED_SAMPLES)
     chunks = np.split(index, range(CHUNK, len(index), CHUNK))
     return part.batcher.reader.call(
         lambda: [hash_tree(sample) for chunk in chunks for sample in part.read_samples(chunk)]

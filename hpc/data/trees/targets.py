@@ -33,7 +33,7 @@ from structlearn.hpc.data.trees.pair_samples import PairSamples
 from structlearn.hpc.data.trees.stream import UserStream
 from structlearn.hpc.data.trees.stream_passes import SCANNED_SAMPLES
 from structlearn.hpc.data.trees.tree_hash import split_sample
-from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
+from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced_indices
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, label_key, split_batch
@@ -57,7 +57,7 @@ def read_batches(part: Part, count: int, batch_size: int) -> Iterator[Batch]:
         for number, samples in enumerate(part.chunks(count, size=batch_size)):
             yield part.batcher.make_batch(samples, number, f"batch {number} of the stream {part.part!r}")
     else:
-        index = evenly_spaced(len(part), count)
+        index = evenly_spaced_indices(len(part), count)
         yield from map(part.read_batch, np.split(index, range(batch_size, len(index), batch_size)))
 
 
@@ -88,7 +88,7 @@ def scan_trees(part: Part, trials: list[Batch], batcher: Batcher, batch_size: in
     tried, single = TargetScan.join(scans), batcher.checked_targets(trials[0], what).ndim == 1
     if single and isinstance(part, TreeSamples):
         stored = _stored_classes(part.dataset)
-        if stored is not None and np.array_equal(stored[evenly_spaced(len(part), TRIAL_SAMPLES)], tried.rows):
+        if stored is not None and np.array_equal(stored[evenly_spaced_indices(len(part), TRIAL_SAMPLES)], tried.rows):
             return replace(encoding.scan(stored, tried.largest_token), samples=len(part))
     if has_names:
         return tried

@@ -11,6 +11,7 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import Subset
 
+from structlearn.arguments.even_spacing import evenly_spaced
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.dataset import PartName, split_of
 from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples
@@ -44,10 +45,9 @@ _CHUNK: Final = 256
 _PART_NUMBERS: Final = {"train": 0, "valid": 1, "test": 2}
 
 
-def evenly_spaced(samples: int, count: int) -> Indices:
+def evenly_spaced_indices(samples: int, count: int) -> Indices:
     """Return up to `count` evenly spaced indices below `samples`."""
-    count = min(count, samples)
-    return np.arange(count) * (samples - 1) // max(count - 1, 1)
+    return np.array(evenly_spaced(range(samples), count), np.int64)
 
 
 @dataclass(frozen=True, eq=False)
@@ -121,7 +121,7 @@ class TreeSamples(LazySamples):
         """Return whether some samples depend on the random generators. One alone would miss a flip half of the time."""
         if self.in_memory or not len(self):
             return False
-        index = np.resize(evenly_spaced(len(self), _PROBED_SAMPLES), _PROBED_SAMPLES)
+        index = np.resize(evenly_spaced_indices(len(self), _PROBED_SAMPLES), _PROBED_SAMPLES)
         other = replace(self, batcher=replace(self.batcher, seed=self.batcher.seed + 1))
 
         def differ() -> bool:
@@ -136,7 +136,7 @@ class TreeSamples(LazySamples):
         def read() -> bool:
             rng = ThreadLocalRng(0)
             with self.at_epoch(None), rng.activate():
-                for number in self.indices[evenly_spaced(len(self), FINGERPRINT_SAMPLES)].tolist():
+                for number in self.indices[evenly_spaced_indices(len(self), FINGERPRINT_SAMPLES)].tolist():
                     self.dataset[number]
             return rng.is_used
 
@@ -191,7 +191,9 @@ class TreeSamples(LazySamples):
         if self.in_memory:
             values = self.dataset.tree if isinstance(self.dataset, Columns) else self.dataset
         else:
-            values = self.batcher.reader.call(lambda: self.read_samples(evenly_spaced(len(self), FINGERPRINT_SAMPLES)))
+            values = self.batcher.reader.call(
+                lambda: self.read_samples(evenly_spaced_indices(len(self), FINGERPRINT_SAMPLES))
+            )
         return f"{len(self.dataset)} {hash_tree((self.indices, self.classes, values)):016x}"
 
     def checksum_readings(self) -> Iterator[Checksums]:
@@ -202,7 +204,8 @@ class TreeSamples(LazySamples):
         while self.stream is not None:
             yield entry_checksums(self.stream.first_samples(FINGERPRINT_SAMPLES))
         selection = {"selection": f"{hash_tree((len(self.dataset), self.indices, self.classes)):016x}"}
-        index = np.resize(evenly_spaced(len(self), FINGERPRINT_SAMPLES), FINGERPRINT_SAMPLES)  # few are read again
+        # A part with fewer samples has them read again.
+        index = np.resize(evenly_spaced_indices(len(self), FINGERPRINT_SAMPLES), FINGERPRINT_SAMPLES)
         while True:
             with seeded_global_rngs(0):
                 checksums = self.reader.call(lambda: entry_checksums(self.read_samples(index)))

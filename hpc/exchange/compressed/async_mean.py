@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
+from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange, state_with_equal_mass
 from structlearn.hpc.exchange.compressed.codecs import CODECS
 from structlearn.hpc.exchange.compressed.corrected_exchange import CorrectedExchange
 from structlearn.hpc.exchange.compressed.mean_transport import Arrivals, MeanTransport
@@ -245,7 +245,7 @@ class AsyncMeanStrategy(CorrectedExchange, AsynchronousExchange):
         self, states: Sequence[dict[str, Any]], rank: int, ranks: int
     ) -> tuple[dict[str, Any], float]:
         """Give the survivors equal masses again. Their new exchange divides the slices among them."""
-        return {"counters": {**states[rank]["counters"], "mass": 1 / len(states)}}, 1 - len(states) / ranks
+        return state_with_equal_mass(states, rank, ranks)
 
 
 def _add_blocks(weights: FlatWeights, blocks: Tensor, rows: slice) -> None:

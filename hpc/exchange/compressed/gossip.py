@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
+from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange, state_with_equal_mass
 from structlearn.hpc.exchange.compressed.codecs import CODECS
 from structlearn.hpc.exchange.compressed.corrected_exchange import CorrectedExchange
 from structlearn.hpc.exchange.compressed.rounds import GossipPass, Outgoing, Rounds, Swap
@@ -363,7 +363,7 @@ class CompressedGossipStrategy(CorrectedExchange, AsynchronousExchange):
         self, states: Sequence[dict[str, Any]], rank: int, ranks: int
     ) -> tuple[dict[str, Any], float]:
         """Give the survivors equal masses again."""
-        return {"counters": {**states[rank]["counters"], "mass": 1 / len(states)}}, 1 - len(states) / ranks
+        return state_with_equal_mass(states, rank, ranks)
 
 
 def build_strategy(

@@ -43,6 +43,7 @@ from structlearn.hpc.exchange.messages.progress_thread import (
     DUTY_TRANSFERRING,
     Transport,
     TransportOptions,
+    cancel_receives,
     pop_completed_receives,
 )
 
@@ -161,9 +162,7 @@ class MeanTransport(Transport):
     def close(self) -> None:
         """Cancel the unmatched receives."""
         self._stop_thread()
-        for request, _ in self._posted:
-            request.cancel()
-        self._posted.clear()
+        cancel_receives(self._posted)
 
     # --- rounds ----------------------------------------------------------------------------------------
 

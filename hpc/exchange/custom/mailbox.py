@@ -28,6 +28,7 @@ from structlearn.hpc.exchange.messages.progress_thread import (
     DUTY_EXPECTING,
     Transport,
     TransportOptions,
+    cancel_receives,
     pop_completed_receives,
 )
 from structlearn.hpc.runtime.errors import RunError
@@ -128,9 +129,7 @@ class Mailbox:
 
     def close(self) -> None:
         """Cancel the unmatched receive."""
-        for request, _ in self._posted:
-            request.cancel()
-        self._posted.clear()
+        cancel_receives(self._posted)
 
 
 class MailboxTransport(Transport):

@@ -32,6 +32,7 @@ from structlearn.hpc.exchange.messages.progress_thread import (
     DUTY_IDLE,
     Transport,
     TransportOptions,
+    cancel_receives,
     pop_completed_receives,
 )
 
@@ -110,9 +111,7 @@ class GossipTransport(Transport):
     def close(self) -> None:
         """Cancel the unmatched receives. Called after :meth:`drain`."""
         self._stop_thread()
-        for request, _ in self._posted:
-            request.cancel()
-        self._posted.clear()
+        cancel_receives(self._posted)
 
     # --- progress --------------------------------------------------------------------------------------
 

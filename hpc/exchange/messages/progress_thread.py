@@ -64,6 +64,13 @@ def pop_completed_receives[BufferT](posted: list[tuple[ReceiveRequest, BufferT]]
     return found, duty_cycle
 
 
+def cancel_receives[BufferT](posted: list[tuple[ReceiveRequest, BufferT]]) -> None:
+    """Cancel the receives in ``posted``, and empty it."""
+    for request, _ in posted:
+        request.cancel()
+    posted.clear()
+
+
 @dataclass(frozen=True)
 class TransportOptions:
     """The arguments that all transports share."""

@@ -38,7 +38,7 @@ class EvalWeights(WeightAverage):
     def after_step(self, optimizer: Optimizer) -> None:
         """Count the step."""
         self.steps += 1
-        self.frozen = [name for name, norm in self._norms.items() if not norm.training]
+        self._note_frozen_norms(self._norms)
 
     @torch.no_grad()
     def finalize(self, model: nn.Module) -> None:

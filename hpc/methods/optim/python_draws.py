@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from structlearn.hpc.data.reading.own_generators import nested_code
+from structlearn.arguments.bytecode import nested_code
 
 MAX_OBJECTS: Final = 200_000
 """A search that has not ended after this many objects counts as a find."""

@@ -7,7 +7,8 @@ from functools import cache, cached_property
 from pathlib import Path
 
 from structlearn.arguments.code_versions import HARMLESS_FILE, HarmlessEdits, list_files
-from structlearn.hpc.code_copy.data_checksums import MAX_READ_FILES, data_checksum, evenly_spaced
+from structlearn.arguments.even_spacing import evenly_spaced
+from structlearn.hpc.code_copy.data_checksums import MAX_READ_FILES, data_checksum
 from structlearn.hpc.code_copy.run_code import RunCode
 from structlearn.hpc.config.data_files.locations import data_locations
 from structlearn.hpc.locks.atomic_write import write_atomically

@@ -5,13 +5,12 @@ See Blot 2018, chapter 4.
 
 import math
 from collections.abc import Callable, Mapping
-from difflib import get_close_matches
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
-from structlearn.arguments.checks import check_positive
+from structlearn.arguments.checks import check_layer_factors, check_positive
 from structlearn.migrations.method_states import upgrade_shade_averages
 from structlearn.regularizers.output_layer import OutputLayer, find_output_layer
 from structlearn.regularizers.regularizer import Regularizer, remove_hooks
@@ -312,17 +311,12 @@ def _check_factors(
     if all(layer.startswith(prefix) for layer in factors):  # a wrapper's prefix, which the user has not written
         known = [layer.removeprefix(prefix) for layer in known]
         factors = {layer.removeprefix(prefix): factor for layer, factor in factors.items()}
-    if not factors:
-        raise ValueError(f"factors names no layer, so SHADE would do nothing; name some of: {', '.join(known)}")
-    for layer, factor in factors.items():
-        if layer not in known:
-            near = get_close_matches(layer, known, n=1)
-            hint = f" (did you mean {near[0]!r}?)" if near else ""
-            raise ValueError(
-                f"factors names {layer!r}{hint}, which is no layer before a rectifier; name some of: "
-                f"{', '.join(known)}{' (the output layer needs logits: true)' if head is None else ''}"
-            )
-        check_positive(f"the factor of {layer!r}", factor, zero=True)
+
+    def describe_unknown(layer: str) -> str:
+        hint = " (the output layer needs logits: true)" if head is None else ""
+        return f"factors names {layer}, which is no layer before a rectifier; name some of: {', '.join(known)}{hint}"
+
+    check_layer_factors(factors, known, if_empty="SHADE would do nothing", describe_unknown=describe_unknown)
     if head is not None and head not in factors:
         raise ValueError(
             f"logits is set, but factors does not name the output layer {head!r}; name it, or leave logits out"

@@ -15,13 +15,13 @@ from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import RECORD_FILE
-from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.halving_rule import Halving, check_trial_count
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.run_kind import Run
 from structlearn.jobs.sweep.search.halving.promotion import HalvingDecision, Trial, apply_halving_rule
 from structlearn.jobs.sweep.search.results import read_epoch_scores, read_progress
+from structlearn.jobs.sweep.search.state_file import REBUILT_FROM_RECORDS, read_state_file
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from structlearn.migrations.halving_json import upgrade_halving
@@ -44,18 +44,14 @@ class HalvingState:
     @classmethod
     def read(cls, folder: SweepFolder) -> HalvingState | None:
         """Load a sweep's halving state; None if it does not use halving. Raises ConfigError if the file is damaged."""
-        try:
-            values = upgrade_halving(json.loads(folder.halving_file.read_bytes()))
+
+        def parse(content: bytes) -> HalvingState | None:
+            values = upgrade_halving(json.loads(content))
             rule = Halving(**values["rule"])
             trials = {trial["id"]: from_json(Trial, trial) for trial in values["trials"]}
             return cls(folder, rule, trials, values["parallel"], values["growing"]) if trials else None
-        except FileNotFoundError, NotADirectoryError:
-            return None
-        except (OSError, ValueError, KeyError, TypeError) as error:
-            raise ConfigError(
-                f"{folder.halving_file}: cannot be read ({error}); submit the sweep again with this file moved away: "
-                f"it is rebuilt from the runs' records"
-            ) from None
+
+        return read_state_file(folder.halving_file, parse, REBUILT_FROM_RECORDS)
 
     def save(self) -> None:
         """Write the file. The caller must hold the sweep's lock."""

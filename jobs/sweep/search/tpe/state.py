@@ -11,12 +11,12 @@ from typing import Annotated, Any, Final
 from structlearn.arguments.selected_epoch import Rule
 from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.search.halving.promotion import Trial
 from structlearn.jobs.sweep.search.interface import Room
 from structlearn.jobs.sweep.search.results import Objective, Result, mean_result, read_progress
+from structlearn.jobs.sweep.search.state_file import read_state_file
 from structlearn.jobs.sweep.search.tpe.sampler import History
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.stored_file import StoredFile, decode_object, encode_values
@@ -93,19 +93,16 @@ class SearchState:
         """Load a sweep's search; None if it has none. Raises ConfigError if the file is damaged."""
         ended = even_ended and not path_exists(folder.search_file)
         path = folder.metadata / _ENDED_FILE if ended else folder.search_file
-        try:
-            values = json.loads(path.read_bytes(), object_hook=decode_object)
+
+        def parse(content: bytes) -> SearchState:
+            values = json.loads(content, object_hook=decode_object)
             objective = from_json(Objective, values.pop("objective"))  # reading a result may complete it
             values = upgrade_search(values, lambda run: objective.read_result(read_progress(folder.run_dir(run))))
             values["results"] = {run: Result(*each) for run, each in values["results"].items()}
             return from_json(cls, values, folder=folder, objective=objective)
-        except FileNotFoundError, NotADirectoryError:
-            return None
-        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-            raise ConfigError(
-                f"{path}: cannot be read ({error}); submit the sweep again with this file moved away: the runs stay, "
-                f"but the search learns only from the random ones among them"
-            ) from None
+
+        consequence = "the runs stay, but the search learns only from the random ones among them"
+        return read_state_file(path, parse, consequence)
 
     def save(self) -> None:
         """Write the file. The caller must hold the sweep's lock."""
