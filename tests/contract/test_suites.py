@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 from collections import Counter, defaultdict
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import numpy as np
@@ -13,7 +14,7 @@ import suite_plugin
 import yaml
 
 from structlearn.hpc.machine.gpus import count_cuda_devices
-from tests.choose import choose, costly_text, number_lines, read_costs, repeat_near_lines
+from tests.choose import REQUIRED, WHOLE_FILES, choose, costly_text, number_lines, read_costs, repeat_near_lines
 from tests.support.warm.cost_log import read_cases
 
 ROOT = Path(__file__).parents[2]
@@ -178,6 +179,14 @@ def test_the_costly_list_names_only_functions_that_exist():
     for file, functions in listed.items():
         missing = functions - set(re.findall(r"def (test\w*)", (ROOT / file).read_text(encoding="utf-8")))
         assert not missing, f"rename or remove {missing} of {file} in {suite_plugin.COSTLY_FILE}"
+
+
+@pytest.mark.parametrize("file", WHOLE_FILES)
+def test_the_gate_always_runs_the_checks_that_any_edit_can_fail(file):
+    assert (ROOT / file).exists()
+    listed = [entry for entry in suite_plugin.read_costly(ROOT) if suite_plugin.file_of(entry) == file]
+    assert not listed, f"remove them from {suite_plugin.COSTLY_FILE}"
+    assert any(fnmatchcase(f"{file}::test_new[case]", pattern) for pattern in REQUIRED)
 
 
 def run_gate(makefile, sequences, folder, env):
