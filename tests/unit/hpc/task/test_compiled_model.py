@@ -24,7 +24,7 @@ pytestmark = pytest.mark.filterwarnings("default")  # torch's compiler warns of 
 TEXT = {"name": "text", "root": "text.txt", "length": 4, "batch_size": 3}
 LLAMA = {"data": TEXT, "model": {"name": "llama", "embedding": 8, "layers": 1, "heads": 2}}
 MLP = {"data": {"name": "digits", "train_size": 64, "batch_size": 16}, "model": {"name": "mlp", "widths": [8]}}
-TEXTS = {"name": "tasks:texts", "collate": "tasks:pad", "batch_size": 12}
+TEXTS = {"name": "tasks:tagged_texts", "collate": "tasks:pad", "batch_size": 12}
 TOGETHER = {
     "llama": LLAMA | {"accumulate": 2},
     "bfloat16": MLP | {"compute": {"precision": "bfloat16"}},
