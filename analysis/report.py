@@ -13,7 +13,8 @@ import jinja2
 from structlearn.analysis import exports, tables
 from structlearn.analysis.evaluated_scores import describe_evaluated_scores
 from structlearn.analysis.grouping import is_trial
-from structlearn.analysis.html_report.figure_sections import ReportData, Section, build_sections, curves_caption
+from structlearn.analysis.html_report.all_sections import build_sections
+from structlearn.analysis.html_report.curve_sections import curves_caption
 from structlearn.analysis.html_report.page_content import (
     best_rows_and_note,
     describe_estimated_rates,
@@ -29,12 +30,12 @@ from structlearn.analysis.html_report.provenance import (
     describe_replacement,
     write_provenance,
 )
+from structlearn.analysis.html_report.report_data import ReportData, Section
 from structlearn.analysis.load import Records, load
 from structlearn.analysis.output_folder import renew_files
 from structlearn.analysis.paper.comparison import read_comparison
 from structlearn.analysis.paper.notes import split_warnings
 from structlearn.analysis.paper.planned_names import name_missing_runs
-from structlearn.analysis.records.discovery import expand_path
 from structlearn.analysis.records.record_schema import LOGGED, RecordError
 from structlearn.analysis.report_options import OptionValues, ReportOptions, read_options
 from structlearn.analysis.run_selection import select_records
@@ -44,6 +45,7 @@ from structlearn.analysis.study_sections import build_study_sections
 from structlearn.analysis.style import save
 from structlearn.analysis.table_writers import csv_text, write_table
 from structlearn.analysis.what_ran import describe_irregular_runs, name_adamw
+from structlearn.arguments.user_paths import expand_user_path
 
 __all__ = ["OutputError", "curves_caption", "report", "write_report"]
 
@@ -153,7 +155,7 @@ def write_report(
     claims = [claim for task in study.tasks for claim in study.claim_best(task)] if compare and study.results else []
     doubts = study.name_doubts(*claims) if claims else ""
     found = build_sections(study, ready, compare=compare)
-    out = expand_path(out)
+    out = expand_user_path(out)
     page, before = out / "index.html", ReportFolder.read(out)
     context = template_context(study.records, study.names, listed, compare=compare, doubts=doubts)
     caveats, remarks = ([text for text in texts if text not in context["summary"]] for texts in split_warnings(notes))
@@ -206,7 +208,7 @@ def _first_messages(texts: Sequence[str], kind: str) -> list[str]:
 
 def _relative_to_source(problem: RecordError, source: Path | str | Sequence[Path | str]) -> RecordError:
     """Make an error's path relative to the only source, so that it reads the same for a folder and a collected file."""
-    first, *others = map(expand_path, [source] if isinstance(source, str | Path) else source)
+    first, *others = map(expand_user_path, [source] if isinstance(source, str | Path) else source)
     if others or not problem.path.is_relative_to(first):
         return problem
     return RecordError(problem.path.relative_to(first), problem.got, problem.allowed, problem.advice)

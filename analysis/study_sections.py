@@ -4,7 +4,7 @@ from functools import partial
 from typing import Final
 
 from structlearn.analysis import grouping
-from structlearn.analysis.html_report.figure_sections import FURTHER_DOUBTS, ReportData, Section
+from structlearn.analysis.html_report.report_data import FURTHER_DOUBTS, ReportData, Section
 from structlearn.analysis.metric_columns import metric_columns
 from structlearn.analysis.paper.claims import Claim, describe_doubts
 from structlearn.analysis.paper.notes import Note, Place, compose_caption, texts_for

@@ -9,8 +9,9 @@ To add a figure or a table:
 1. Write its builder, which returns nothing if the runs have no data for it.
    For `paper`, add a function to ``analysis/paper/float_builders.py`` that takes `PaperData`, and returns a list of
    `CurveFigure` or of `ScoreTable`. ``size_figure.py`` and ``tuning_table.py`` beside it show how these are made.
-   For `report`, add one to ``analysis/html_report/figure_sections.py`` that takes `ReportData` and the runs of one
-   task, and yields each `Section`.
+   For `report`, add one that takes `ReportData` and the runs of one task, and yields each `Section`. It goes into
+   ``ranking_sections.py``, ``front_sections.py``, ``curve_sections.py`` or ``diagnostic_sections.py`` of
+   ``analysis/html_report/``.
 2. Add its entry to `OUTPUTS`.
 3. Test it in ``tests/unit/analysis/``, and run ``make reference``.
 """

@@ -12,7 +12,8 @@ from script_attempts import attempt, make_run
 import structlearn
 from structlearn.analysis import load
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS
-from structlearn.analysis.html_report.figure_sections import ReportData, build_sections
+from structlearn.analysis.html_report.all_sections import build_sections
+from structlearn.analysis.html_report.report_data import ReportData
 from structlearn.analysis.paper.baseline.tables import compare_with_baseline
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.doubts.doubt import Kind

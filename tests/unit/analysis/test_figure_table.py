@@ -1,12 +1,13 @@
 """One entry and one builder are all that a figure or a table needs."""
 
 import re
+from functools import partial
 
 import pytest
 import typer
 
 from structlearn.analysis.exports import KINDS
-from structlearn.analysis.html_report import figure_sections
+from structlearn.analysis.html_report.all_sections import find_builder
 from structlearn.analysis.paper import float_builders
 from structlearn.analysis.paper.all_files import write_paper
 from structlearn.analysis.paper.comparison import load_comparison
@@ -15,11 +16,11 @@ from structlearn.arguments.figure_table import FIGURE_NAMES, OUTPUTS, Output
 from structlearn.jobs.cli import app
 
 
-@pytest.mark.parametrize(("command", "module"), [("paper", float_builders), ("report", figure_sections)])
-def test_each_entry_has_its_own_name_a_builder_and_help(command, module) -> None:
+@pytest.mark.parametrize(("command", "find"), [("paper", partial(getattr, float_builders)), ("report", find_builder)])
+def test_each_entry_has_its_own_name_a_builder_and_help(command, find) -> None:
     outputs, epilog = OUTPUTS[command], typer.main.get_command(app).commands[command].epilog
     assert len({output.name for output in outputs}) == len(outputs)
-    assert all(callable(getattr(module, output.builder)) for output in outputs if output.builder)
+    assert all(callable(find(output.builder)) for output in outputs if output.builder)
     assert all(f"`{output.name}`" in epilog for output in outputs)
 
 

@@ -68,7 +68,7 @@ def study(request, tmp_path, write_run, config_of, columns_of):
 def test_paper_report_and_python_have_the_same_numbers(study, tmp_path, monkeypatch) -> None:
     (folder, columns), out = study, tmp_path / "out"
     monkeypatch.setattr("structlearn.analysis.paper.all_files.OUTPUTS", {"paper": TABLES})
-    monkeypatch.setattr("structlearn.analysis.html_report.figure_sections.FIGURE_NAMES", ())
+    monkeypatch.setattr("structlearn.analysis.html_report.all_sections.FIGURE_NAMES", ())
     for command in ("paper", "report"):
         options = ["--baseline", "variant=Old", "--x", "steps", "--out", str(out / command)]
         result = CliRunner().invoke(app, [command, str(folder), *options])

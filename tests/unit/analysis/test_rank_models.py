@@ -7,8 +7,9 @@ import pandas as pd
 import pytest
 
 from structlearn.analysis import load, paper
-from structlearn.analysis.html_report.figure_sections import ReportData, consensus_sections, curve_sections
+from structlearn.analysis.html_report.curve_sections import consensus_sections, curve_sections
 from structlearn.analysis.html_report.page_content import template_context
+from structlearn.analysis.html_report.report_data import ReportData
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.curve_figure import build_figure
 from structlearn.analysis.paper.score_table import build_table

@@ -13,7 +13,8 @@ import pytest
 
 from structlearn.analysis import load, paper, tables
 from structlearn.analysis.compare.expected_best import expected_best
-from structlearn.analysis.html_report.figure_sections import ReportData, build_sections
+from structlearn.analysis.html_report.all_sections import build_sections
+from structlearn.analysis.html_report.report_data import ReportData
 from structlearn.analysis.paper.all_files import write_paper
 from structlearn.analysis.paper.appendix.fixed_values import find_fixed_values
 from structlearn.analysis.paper.comparison import load_comparison

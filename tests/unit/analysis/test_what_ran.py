@@ -9,8 +9,9 @@ import pandas as pd
 import pytest
 
 from structlearn.analysis import load, paper
-from structlearn.analysis.html_report.figure_sections import ReportData, build_sections
+from structlearn.analysis.html_report.all_sections import build_sections
 from structlearn.analysis.html_report.page_content import best_rows_and_note, template_context
+from structlearn.analysis.html_report.report_data import ReportData
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.notes import compose_caption
 from structlearn.analysis.paper.score_table import build_table

@@ -3,7 +3,8 @@
 import numpy as np
 
 from structlearn.analysis import load
-from structlearn.analysis.html_report.figure_sections import ReportData, build_sections
+from structlearn.analysis.html_report.all_sections import build_sections
+from structlearn.analysis.html_report.report_data import ReportData
 from structlearn.analysis.report_options import read_options
 from structlearn.analysis.run_selection import arrange_records
 

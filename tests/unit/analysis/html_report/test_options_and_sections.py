@@ -10,9 +10,10 @@ import pytest
 
 from structlearn.analysis import load
 from structlearn.analysis.__main__ import main
-from structlearn.analysis.html_report.figure_sections import ReportData, build_sections
+from structlearn.analysis.html_report.all_sections import build_sections
 from structlearn.analysis.html_report.page_content import template_context
 from structlearn.analysis.html_report.provenance import ReportFolder
+from structlearn.analysis.html_report.report_data import ReportData
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.report import report, write_report
 from structlearn.analysis.report_options import (

@@ -5,7 +5,8 @@ import pandas as pd
 import pytest
 
 from structlearn.analysis import load, paper
-from structlearn.analysis.html_report.figure_sections import ReportData, curve_sections, step_sections
+from structlearn.analysis.html_report.curve_sections import curve_sections, step_sections
+from structlearn.analysis.html_report.report_data import ReportData
 from structlearn.analysis.plots.spikes import describe_spikes, mark_peaks, with_peaks
 from structlearn.analysis.report_options import OptionError, read_options
 from structlearn.analysis.run_selection import arrange_records

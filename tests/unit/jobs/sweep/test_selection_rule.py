@@ -14,8 +14,8 @@ import torch
 
 import structlearn
 from structlearn import analysis
-from structlearn.analysis.html_report.figure_sections import ReportData
 from structlearn.analysis.html_report.page_content import template_context
+from structlearn.analysis.html_report.report_data import ReportData
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.records.reader import parse_yaml
