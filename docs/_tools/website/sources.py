@@ -31,7 +31,7 @@ NAVIGATION = {
         )
     ),
     "Results": ("results", "Experiments <experiments/README>", "Benchmarks <benchmarks/README>", "references"),
-    "Reference": (*(f"reference/{name}" for name in ("configuration", "commands", "python", "formats", "defaults")),),
+    "Reference": tuple(f"reference/{name}" for name in ("configuration", "commands", "python", "formats", "defaults")),
     "Project": (
         "CHANGELOG",
         "upgrading",
