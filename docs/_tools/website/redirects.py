@@ -30,6 +30,17 @@ _REMOVED_TABLES = {
     "reproductions/wolinski/scalp_stopping": ("table", "table-search"),
 }
 """For each experiment, the pages that are gone from its ``results/``. They lead to the result in its README."""
+_UPGRADE_SECTIONS = {
+    "0-7-0": ("what-to-do", "results-that-change"),
+    "0-6-0": ("new-runs", "exchanges", "studies-and-stopped-runs", "tables", "records-curves-and-loggers"),
+    "0-5-0": (
+        *("training", "studies-and-their-files", "scripts-and-copied-code"),
+        *("secrets-and-checksums", "tables-that-change"),
+    ),
+    "0-4-0": ("sweeps", "the-copy-of-your-code", "custom-optimizers", "studies-custom-pruners-and-downpour"),
+    **dict.fromkeys(("0-3-0", "0-2-0", "0-1-3", "0-1-2", "0-1-1"), ()),
+}
+"""For each release, the sections of ``upgrading.md`` whose steps are in the changelog."""
 MOVED = {
     "guides/own-method.html": {
         "": "guides/custom-code.html",
@@ -194,7 +205,19 @@ MOVED = {
     ),
     "experiments/methods/tuned_study/README.html": {"": "experiments/methods/optimizers/README.html"},
     "experiments/methods/auto_optimizer/README.html": {"": "experiments/methods/fine_tuning/README.html"},
-    "upgrading.html": {"what-to-repeat": "upgrading.html#wrong-results"},
+    "upgrading.html": {
+        "what-to-repeat": "upgrading.html#wrong-results",
+        "keeping-your-defaults": "upgrading.html#how-to-upgrade",
+        **{
+            anchor: f"CHANGELOG.html#upgrade-steps-for-{release}"
+            for release, sections in _UPGRADE_SECTIONS.items()
+            for anchor in (f"to-{release}", *sections)
+        },
+    },
+    "CHANGELOG.html": dict.fromkeys(
+        ("the-manual", "documentation", "tests", "compatibility-and-dependencies", "documentation-and-tests"),
+        "CHANGELOG.html#changelog",
+    ),
     "README.html": {"when-to-choose-something-else": "which-method.html#when-to-choose-something-else"},
     "tutorial.html": {
         "train-a-model": "tutorial.html#write-your-method",
