@@ -10,27 +10,35 @@ import re
 from pathlib import Path, PurePosixPath
 
 NAVIGATION = {
-    "Get started": ("Overview <README>", "install", "tutorial", "which-method", "published-methods"),
+    "Get started": ("Overview <README>", "install"),
+    "Read these first": (
+        *("tutorial", "guides/slow-network", "published-methods", "guides/slurm", "concepts/run"),
+        *("guides/imagenet", "guides/paper", "guides/custom-code"),
+    ),
     "Guides": tuple(
         f"guides/{name}"
         for name in (
-            *("paper", "tuning", "pretraining", "decentralized", "simulations"),
-            *("studies", "sweeps", "analysis"),
-            *("custom-code", "custom-optimizer", "custom-exchange"),
-            *("your-data", "fine-tune", "regularize", "smaller-model", "use-a-model"),
-            *("own-loop", "script"),
-            *("slurm", "slurm-site", "gpu", "slow-network", "imagenet"),
+            *("slurm-site", "gpu", "decentralized"),
+            *("tuning", "sweeps", "analysis", "studies"),
+            *("your-data", "custom-optimizer", "custom-exchange", "own-loop", "script"),
+            *("pretraining", "fine-tune", "simulations", "regularize", "smaller-model", "use-a-model"),
             *("diagnostics", "troubleshooting"),
         )
     ),
     "Concepts": tuple(
         f"concepts/{name}"
         for name in (
-            *("run", "learning-rate", "pruning", "alrao", "scalp", "shrinknets", "priors", "shade", "reve", "maxmin"),
-            *("exchange", "comparisons"),
+            *("exchange", "alrao", "scalp", "shade", "learning-rate", "pruning"),
+            *("shrinknets", "reve", "priors", "maxmin", "comparisons"),
         )
     ),
-    "Results": ("results", "Experiments <experiments/README>", "Benchmarks <benchmarks/README>", "references"),
+    "Results": (
+        "results",
+        "which-method",
+        "Experiments <experiments/README>",
+        "Benchmarks <benchmarks/README>",
+        "references",
+    ),
     "Reference": tuple(f"reference/{name}" for name in ("configuration", "commands", "python", "formats", "defaults")),
     "Project": (
         "CHANGELOG",
