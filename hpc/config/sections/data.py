@@ -311,7 +311,7 @@ class Tabular(DataSection):
     """true: 1/2/2024 is in February; false: in January; null: detected for each column."""
     standardize_targets: Flag = False
     """Train on targets with mean 0 and standard deviation 1 in each column. In a regression the default is true, except
-    with a custom `loss` other than torch's MSE and L1. Predictions and the built-in loss stay in the targets' units.
+    with a custom model, `loss` or `task`. Predictions and the built-in loss stay in the targets' units.
     Set it to false if the model's outputs have a limited range, such as positive numbers only."""
     move_channels: MoveChannels = None
     """As for custom data: whether the images of an .npz file are stored as (height, width, channels) or (height,
