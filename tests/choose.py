@@ -3,7 +3,14 @@
 Cheap cases, required ones, and one case of each cheap function and of nearly each file stay. The rest of the budget
 goes to the cases that add the most for a CPU-second: a case adds each source line that it runs, and the line counts
 less with every chosen test function that runs it already. Many tests run a line without checking it, so it counts once
-more among the tests that mirror or import its module.
+more among the tests that mirror or import its module, because those are the likeliest to check it.
+
+The limits are CPU-seconds of the machine that `BUDGET_S` names, so scale them to yours. Recording lines about doubles
+the costs, and a case that is left out passes its imports on to the next. So after ``make test-costs``:
+
+1. Run ``make test``, and then ``python -m tests.choose``, which takes the costs of that run and scales the others.
+2. Look at the costliest cases, which ``make test`` prints at its end. A process that serves a whole file is charged to
+   its last case, so `test_a_rule_notices` has to be listed by hand.
 """
 
 import ast

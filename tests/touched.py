@@ -1,7 +1,16 @@
 """Write the test files and pages that a change touches into a file, for ``pytest --also FILE`` and ``pytest @FILE``.
 
 A change touches the test files and pages that it edits, and the test files that mirror the source files that it edits.
-A source file without a mirror touches the tests of its folder. docs/testing.md says where a change begins.
+A source file without a mirror touches the tests of its folder, or of the nearest one above it that has any. A page's
+fixture touches the page. Touched tests are not repeated on the device or in other lanes.
+
+A change includes what is uncommitted. It begins:
+
+- with ``--since COMMIT``, after that commit, which must exist;
+- on a branch, or a detached HEAD outside main, where it has branched from main or origin/main;
+- on main, or in a clone that does not show where HEAD has branched, with the last commit.
+
+In a clone of depth 1 it is only what is uncommitted, and in a folder without git it is empty.
 """
 
 import argparse

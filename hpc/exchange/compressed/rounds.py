@@ -6,6 +6,10 @@ dtypes within a kernel; `benchmarks/training/step_counts.py` counts them.
 
 On a CPU, no operator here both rounds a product and adds it: some processors would fuse the two, and their anchors
 would differ.
+
+Rejected: ``compute.compile`` for these rounds. On a CPU, torch's code for bytes and bits was slower than its operators.
+Compiling only the sums between them saved about a sixth of a round's arithmetic, which is little of a step, and it
+changed the last bits of gossip. This has not been tried on a GPU.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -1,6 +1,17 @@
-"""``pytest --suite NAME``, ``--share N`` and ``--also FILE``: which tests run. docs/testing.md describes the suites.
+"""``pytest --suite NAME``, ``--share N`` and ``--also FILE``: which tests run.
 
-On a function, ``device`` and ``device_ci`` may name cases by their ids, in which ``*`` stands for any text::
+- ``main``: those of ``make test``.
+- ``extended``: all others, and those with the marker ``needs``.
+- ``device-ci``: those with the marker ``device_ci`` or ``gpu``. ``make device`` runs them.
+- ``device``: these, and those with the marker ``device``, which ``tests/support/cuda/device_plugin.py`` gives to whole
+  folders. ``make test-gpu`` runs them.
+
+``--share`` reduces a suite to one share, and ``--also`` adds to that the test files and pages that a file lists, and
+the tests that need ``cc``. ``@pytest.mark.needs("cc")`` skips a test where that program is missing. Further markers are
+``slow`` (over five seconds), ``parallel``, ``slurm``, and ``gpu`` and ``cpu`` for tests of one device only.
+
+On a function, ``device`` and ``device_ci`` may name cases by their ids, with ``only`` or ``except_for``. A name that
+matches no case fails the test, and ``*`` stands for any text::
 
     @pytest.mark.device_ci(only=["bert-*"])
 
