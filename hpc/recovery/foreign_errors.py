@@ -19,7 +19,10 @@ MAX_LINE_LENGTH: Final = 1000
 
 
 class StoppedError(RunError):
-    """Stands for an error that has followed a stop request."""
+    """Stands for an error that has followed a stop request, whose signal may have killed a compiler or a worker.
+
+    A sweep counts no failure for it. If the error had another cause, the resumed run meets it again, and fails.
+    """
 
     exit_code = EXIT_STOPPED
 

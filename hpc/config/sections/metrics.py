@@ -180,7 +180,8 @@ class Monitor:
     You may change it when you resume, except with structured pruning. That restarts the patience of early stopping and
     plateaus. The model selected so far competes with its recorded value of the new score, and loses if it has none.
     In a sweep, the runs keep their folders, and `submit` selects their results again from their records, unless early
-    stopping, a plateau, pruning or an automatic strength would have trained differently.
+    stopping, a plateau, pruning or an automatic strength would have trained differently. If a sweep's grid varies
+    `monitor` or `metrics`, each value gets its own runs.
     """
 
     name: Text

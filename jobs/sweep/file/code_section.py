@@ -27,11 +27,14 @@ class Code:
       `outputs/*/*.json`. `submit` refuses only if what the runs name or import and what you include is too large.
 
     Files that git ignores stay out too, unless the command or the configuration names them, or your code imports them.
+    Without git, the project's files are those with a suffix of code or settings.
 
     Python reads the copy, and so does a shell script that is the command itself. Other programs read the disk, and the
-    run warns of edits that may have reached them. If such a program writes a copied file, add it to `exclude`. A
-    command must extend `PYTHONPATH`, as in `PYTHONPATH=src:$PYTHONPATH`. If it replaces that variable, or has `env -i`
-    or `python -I`, `-E` or `-S`, the run fails once you have edited its modules.
+    run warns of edits that may have reached them. If such a program writes a copied file, add it to `exclude`.
+
+    Python finds the copy through `PYTHONPATH`, whatever `resources.setup` or `resources.python` does to it. A script's
+    command may only extend that variable, as in `PYTHONPATH=src:$PYTHONPATH`. If the command replaces it, or has
+    `env -i` or `python -I`, `-E` or `-S`, the run fails once you have edited its modules.
 
     An edit can reach a run unnoticed if:
 
