@@ -250,7 +250,7 @@ Ranking: by the runs' shared monitor, or else validation accuracy (in a regressi
 Without validation samples the test score decides. If `loss` differs between runs, the cross-entropy or mean squared
 error is compared. A metric without a known direction needs `--metric NAME=min` or `NAME=max`.
 
-Each size and length of a ladder has its own ranking and differences.
+In a study of several model sizes and training lengths, each of them has its own ranking and differences.
 Each data set has its own ranking and figures, and each device its own front of times. Data files of the same name count
 as one data set. An option of custom data separates data sets only if each of its values has several settings.
 
@@ -386,7 +386,8 @@ them, or at the first one. A script must log `compute` itself.
 Reach: `--reach` adds the cost of `--x`, by default seconds, until the first evaluation that is at least as good as the
 value. Without NAME, the score is the one that ranks settings. A run that failed to learn never reaches it.
 Only a model that could be the run's result counts: one after its last cut, at its last size, or within the average of
-`swa`. A cell such as `12.3 ± 0.4 (2 of 3)` has the mean of the seeds that got there.
+`swa`. With `pruning.fine_tuning: false`, the models during pruning count too. A cell such as
+`12.3 ± 0.4 (2 of 3)` has the mean of the seeds that got there.
 
 Bold: the best mean of a column as it is printed, with ties. That is no test of significance; `report` has intervals.
 Nothing is bold if a score's direction is unknown, or if the runs minimize different losses and the score is that loss.
@@ -406,8 +407,8 @@ Ranks: `--curve consensus` draws the distance between the ranks' models, and wri
 value of your own has that name, give `ranks/consensus`. `--score` takes `test_accuracy_rank_mean` and
 `test_accuracy_rank_worst` for the ranks' own last models, and likewise for `valid_accuracy` and the two losses.
 
-A caption says what the numbers and marks are, which seeds they have, and at most two doubts that favor a leader, such
-as a longer training. `appendix.tex` is a section with the rest: fixed values, searches, winners, seeds, hardware,
+A caption says what the numbers and marks are, which seeds they have, and at most two reasons to doubt a row's lead,
+such as a longer training. `appendix.tex` is a section with the rest: fixed values, searches, winners, seeds, hardware,
 versions, compute, omissions and assumptions. Standard error has a `warning:` for each fact that can change a
 conclusion, and then a `note:` for other facts and for advice. Keys, conditions and the ranking are those of `report`.
 

@@ -46,7 +46,8 @@ class Evaluation:
     For `text` and `tokens` with `steps`, `tokens` or `data.train_size`, the default is a quarter of the samples that
     one rank trains on between two evaluations, but from 2,048 to 10,485,760 tokens. With `tokens.per_parameter` and no
     `every_steps`, it assumes 100 steps between them. A resumed run keeps its number. With this default, a run that is
-    no trial ends by scoring its selected model on the whole splits, unless that would add over a twentieth to its work.
+    no trial ends by scoring its selected model on the whole splits, unless that would add over a twentieth to its work
+    or the model is sharded. A given number that equals the default counts as the default, except for 10,485,760 tokens.
 
     All runs of a sweep on text take the smallest of their numbers, so that their scores can be compared, and keep it if
     you add runs to the file, or variants from another file. Trials on a shorter proxy take the smallest of theirs. Each

@@ -117,24 +117,26 @@ class Sweep:
     and null takes a key out of `tune`.
 
     - The start decides which values a key takes, and `submit` says what it has assumed. An integer climbs in whole
-      numbers, so write `1.0` for a script's real number. A momentum, a beta, or a start from 0.9 to below 1 stays
-      below 1, unless it is a rate or a decay, or has a `max` above 1. A custom class's default is that in its
-      signature. A key that is 0 or has no known value needs a `start`.
-    - A value that the climb has chosen becomes a bound if its trial fails twice by its own code, once another trial
-      has finished. That means an exception, also a failed allocation, or a script's exit code from 1 to 125. Signals,
-      lost nodes, time limits, a full disk, and in a configured run a device's fault, an `OSError` or an `ImportError`
-      do not count, unless a launcher such as torchrun turns them into its own exit code. A fault that begins during
-      the climb can pass for a bound; `retry --failed` tries those values again.
+      numbers, so write `1.0` for a script's real number. A custom class's default is that in its signature. A key that
+      is 0 or has no known value needs a `start`.
+    - A momentum or a beta below 1, and any key that starts from 0.9 to below 1, stays below 1. Above 0.5, `factor` then
+      applies to its distance from 1. `max: 1` does the same for any start above 0.5. A learning rate, a weight decay
+      and a key with a `max` above 1 never climb in this way.
+    - A value that the climb has chosen becomes a bound if its trial fails twice, and another trial has finished. The
+      failure must be an exception, such as a failed allocation, or a script's exit code from 1 to 125. Lost nodes, time
+      limits and a full disk do not count. Neither does a signal, unless a launcher such as torchrun turns it into an
+      exit code. Outside scripts, a device's fault, an `OSError` and an `ImportError` do not count either. A fault that
+      begins during the climb can pass for a bound; `retry --failed` tries those values again.
     - A climb that a release before 0.7.0 has ended keeps its trials and its winner. If it had not ended, if its
       trials' results change, or if `sweep/tuning.json` is lost, it climbs again from its start and reuses the trials
       that it reaches.
 
     **Edits of a study.** In a sweep with `tune`, each variant of a submitted file gets the rows that a new `run_dir`
     would give. A run is reused if the settings that change its weights are the same. `submit` cancels the trials that
-    have left their search, and the unfinished runs that the file replaces. The study keeps its
-    [defaults](../defaults.md), also those of `test_seed` and `evaluation.samples`.
+    have left their search, and the unfinished runs that the file replaces. Unlike a new `run_dir`, the study keeps the
+    [defaults](../defaults.md) that it began with, also those of `test_seed` and `evaluation.samples`.
 
-    - Another fixed setting, such as `epochs`, tunes the variant again, unless a proxy replaces that setting.
+    - If you change a fixed key such as `epochs`, the variant is tuned again, unless a proxy replaces that key.
     - Only the trials within the last submitted range compete. A distribution with other bounds gets new draws.
     - A deleted variant keeps its row if that is complete.
     - After a change of `answer` or `monitor`, finished runs and winners follow. After one of `metrics`, runs keep
