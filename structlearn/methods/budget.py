@@ -60,7 +60,7 @@ class budget(UnitRemoval, SizeTarget):
     (Molchanov et al. 2019) for their cost. Counted sizes end at most 5 % below the budget, unless the widths are too
     coarse for that, and never above it. An impossible budget is refused before training.
 
-    A complex parameter counts two. FFTs count among the FLOPs, but units that pass through one are not pruned. FLOPs
+    A complex parameter counts as two. FFTs count among the FLOPs, but units that pass through one are not pruned. FLOPs
     are those of a batch of one sample. If the inputs' first axis does not hold separate samples, as with a graph's
     nodes, the FLOPs of the whole batch are divided by its length.
 

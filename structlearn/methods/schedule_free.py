@@ -131,8 +131,8 @@ class auto(ScheduleFreeMethod):
       the first step. The rows in the batch factor b are those of one rank.
     - With T of 65 or more, an outer step, a parameter server or the exchange `none`, there is no factor, and a rank
       counts only its own rows. Nor is there a factor against an opponent. `averaged_ranks` replaces these choices.
-    - While gossip corrects the gradients for skewed data, there is a factor only if all ranks are neighbors, as up to
-      five are by default.
+    - While gossip corrects the gradients for skewed data, there is a factor only if every rank is a neighbor of every
+      other. By default, that holds for up to five ranks.
 
     **Recovery.** The gradient is checked every 16 steps (at first every 4), and the averaged weights are copied every
     64. If the gradient is not finite, or 1,000 times its usual size in two successive steps, training continues from

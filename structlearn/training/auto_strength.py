@@ -4,7 +4,7 @@ The rule is modeled on MacKay's (1992) evidence update, which sets a penalty by 
 sample. As in Akaike's criterion, validation loss minus training loss estimates that number. The constants were chosen
 on the development tasks of ``experiments/methods/auto_strength``. :mod:`structlearn.training.strength_guard` limits the
 rule. Dropout stays off unless the validation loss falls below its first value, because its noise could keep the model
-from learning a weak signal.
+from learning a weak signal. Several automatic regularizers each do an equal share of the work.
 """
 
 import copy

@@ -74,9 +74,10 @@ class Loss(CustomSection):
     or a dict's `labels`. Only regularizers and augmentations that change labels turn these into class probabilities.
     Tables, images and texts have class numbers as targets, and a table's numbers have the shape (samples, targets). A
     loss that is an `nn.Module` is in evaluation mode while it scores, and has its state in the checkpoint. Its
-    parameters are trained with the model's, unless you freeze them, which pruning, sparsity, Alrao and `compute.shard`
-    require. Each rank trains with its own buffers of the loss, and scores with those of rank 0. A custom loss must mask
-    out missing targets itself, which are NaN, or -100 among a table's labels.
+    parameters are trained with the model's, unless you freeze them with `requires_grad_(False)`. You must freeze them
+    for pruning, sparsity, Alrao and `compute.shard`, which need each parameter to belong to a layer. Each rank trains
+    with its own buffers of the loss, and scores with those of rank 0. Missing targets are NaN, or -100 among a table's
+    labels, and a custom loss must mask them out itself.
 
     Its value on the validation samples selects the epoch, unless you give a `monitor`. The run scores the outputs too,
     by an accuracy or by RMSE and R², only where it is certain what they mean:

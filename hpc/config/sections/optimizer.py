@@ -350,18 +350,20 @@ class CustomOptimizer(CustomSection, OptimizerSection):
 
     A constructor gets the model, or the named parameters, if it asks for these. For a wrapper, give its first argument
     as a key that names the optimizer to wrap. If the optimizer has `train()` and `eval()`, the run evaluates, selects
-    and exports the weights of `eval()`, with recomputed BatchNorm statistics; `ema` and `swa` are then refused. So is
-    `compute.shard`, with any custom optimizer.
+    and exports the weights of `eval()`, with recomputed BatchNorm statistics; `ema` and `swa` are then refused. No
+    custom optimizer works with `compute.shard`. The run also recognizes these kinds of optimizer:
 
     - One that takes the model makes its own groups, so `groups`, `layer_decay` and `decay: weights` are refused. Trying
       it needs memory for up to three copies of the model.
     - One that adapts its `lr` keeps that rate, and a schedule multiplies it by each change of its factor.
+    - One that has no `lr` trains without a schedule, and the record's `lr` is NaN.
     - One that needs its `lr` as a tensor, or sparse gradients, gets these.
     - One with quantized state in a tensor subclass rules out pruning, masks and exchanges other than `sync`. One that
       updates only a flat copy of the weights rules out several ranks, pruning, masks, `ema` and `swa`.
-    - The global generators are seeded for each step, alike on all ranks of `sync`. Draw from torch's: those of numpy
-      and Python take up to a millisecond to seed, and make a step wait for the threads that read your data.
-    - If several ranks exchange gradients, it gets copies of them, which take as much memory as the weights.
+
+    The global random generators are seeded for each step, alike on all ranks of `sync`. Draw from torch's: those of
+    numpy and Python take up to a millisecond to seed, and make a step wait for the threads that read your data. If
+    several ranks exchange gradients, the optimizer gets copies of them, which take as much memory as the weights.
 
     Before the first step, the run tries the optimizer on small stand-ins, and refuses it unless:
 
@@ -403,13 +405,14 @@ class CustomOptimizer(CustomSection, OptimizerSection):
     optimizer changes a parameter in place before it calls the closure. Not with PowerSGD, or a group that has a
     `name`. If the constructor has a parameter `closure`, that gets the value, unless `options` gives it one.
 
-    - Each call repeats all batches of the step, with the same random numbers. Only the first pass updates BatchNorm,
-      and other state in buffers or in a `state_dict()`. A first call at unchanged weights costs no further pass.
+    - Each call repeats all batches of the step, with the same random numbers, so those of `accumulate` stay on the
+      device until the step ends. Only the first pass updates BatchNorm, and other state in buffers or in a
+      `state_dict()`. A first call at unchanged weights costs no further pass.
     - Under `sync`, each call averages gradients and loss over the ranks, so SAM sends twice the bytes of SGD. Under an
       exchange of weights, it sends nothing.
     - Penalties, masks and `clip_norm` act on each call's gradients, so avoid clipping with a line search. The returned
       loss includes regularizers and built-in penalties. Under `float16`, a call that overflows is repeated at half the
-      scale.
+      scale, but an overflow in the first pass skips the step.
     - The record and the callbacks see the first pass, and a callback may not change its gradients.
     - LBFGS rules out the removal of units, and ScaLP refuses state that it cannot rescale, such as SAM's copy of the
       weights in `davda54/sam`."""

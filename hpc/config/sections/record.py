@@ -17,8 +17,8 @@ class RecordConfig:
     - A custom optimizer, regularizer, step hook, pruner, exchange or callback may define `metrics(self)`, which returns
       numbers or scalar tensors by name. The run records their means over the training ranks after each epoch, and with
       `every_steps` also in /steps. Return tensors and avoid `.item()`, so that no step waits for the device.
-    - It should change nothing, because an epoch's last step is followed by both calls. Reset running sums in another
-      hook, and put them into your saved state.
+    - `metrics` should change nothing, because it may be called twice after an epoch's last step. Reset running sums in
+      another hook, and put them into your saved state.
     - A name has letters, digits, dots and underscores, and a slash becomes a dot. If it is taken, or begins with
       `valid_` or `test_`, it gets the method's kind in front, as in `optimizer_lr`. The names `gradient_norm`,
       `loss_max`, `regularizer_loss` and `penalty` replace the run's own columns.

@@ -21,10 +21,10 @@ class CustomExchange:
     A run takes it as ``exchange: {name: "module:Class", OPTION: ...}``, and passes the options to its constructor.
     :func:`~structlearn.prepare` and :func:`~structlearn.optimizer` take an instance among their methods.
 
-    Override :meth:`after_backward`, :meth:`after_step` or both, and set the facts that differ from their defaults.
+    Override :meth:`after_backward`, :meth:`after_step` or both, and set class attributes such as `is_replicated`.
     Hooks run under ``torch.no_grad()``, also on a single rank. Keep all that changes during training in :attr:`state`.
     Every wait for another rank has the training's deadline, and its bytes and seconds are counted. Only hooks can use
-    members such as :attr:`rank`; the constructor may set the facts, as in ``self.mixing_steps = tau``.
+    members such as :attr:`rank`; the constructor may set those attributes, as in ``self.mixing_steps = tau``.
 
     In a run, a step calls :meth:`after_backward`, the callbacks' `on_after_backward`, penalties and clipping, the
     optimizer, the callbacks' `on_step_end`, and :meth:`after_step`. BatchNorm statistics stay on their rank, and are
@@ -181,6 +181,8 @@ class CustomExchange:
 
     def send_receive(self, message: Any, *, to: int | None, source: int | None) -> Any:
         """Send a message to one rank, and return that of another. It waits for both, and needs MPI.
+
+        `bytes_sent` counts the sent message with its header. To apply a message later, keep it in :attr:`state`.
 
         Args:
             message: a tensor, or dicts and lists of tensors, numbers and text, of less than 2 GiB.
