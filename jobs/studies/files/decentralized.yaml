@@ -1,38 +1,44 @@
 # Source: structlearn
-# Table: five exchanges on skewed data, with and without a slow rank
+# Table: four exchanges on skewed data, on four and eight ranks, and with a slow rank
 # Data: Fashion-MNIST
 # Cost: 2 CPU-hours, measured on an AMD EPYC
 #
-# Four ranks train a small CNN, each on its own quarter of the samples. The quarters are random, or have skewed labels.
-# `paper --only callbacks.0.slowdown=1 --columns data.partition.alpha --score test_accuracy` is for equal ranks.
-# With a slowdown of 4, the last rank takes four times as long for a step.
+# The ranks train a small CNN, each on its own share of the samples, which has few classes.
+# `paper --only callbacks.0.slowdown=1 --columns resources.ranks --score test_accuracy` is for equal ranks.
+# With a slowdown of 4, the last rank takes four times as long for a step. All-reduce and local SGD would wait for it,
+# and end with the same weights, so they have no such runs.
 #
-# The exchange D-PSGD and the callback Pace are in decentralized.py. Pace sleeps, so that four ranks on two cores step
-# as evenly as on a device each. Its `seconds` must be longer than a step: check that a run's 600 steps take about 9 s.
+# The callback Pace and the exchange DPSGD are in decentralized.py. Pace sleeps, so that ranks that share cores step
+# about as evenly as on a device each. Its `seconds` should be the time of a step, or more.
 # `structlearn data` says where to get Fashion-MNIST.
 run_dir: runs/decentralized
 steps: 600   # of each rank
-evaluation: {every_steps: 100}
+evaluation: {every_steps: 200}
 record: {consensus_every: 25}
 answer: last
-data: {name: fashion-mnist, batch_size: 32}
+data: {name: fashion-mnist, batch_size: 32, partition: {name: dirichlet, alpha: 0.1}}
 model: {name: cnn, channels: [8, 16], kernels: [3, 3], pool: 2, hidden: [64]}
-optimizer: {name: sgd, momentum: 0.9}
-schedule: {name: cosine, warmup_fraction: 0.05}
-callbacks: [{name: "decentralized:Pace", seconds: 0.015, slowdown: 1}]
+callbacks: [{name: "decentralized:Pace", seconds: 0.025, slowdown: 1}]
 resources: {ranks: 4}
 sweep:
   seeds: 3
-  grid:
-    callbacks.0.slowdown: [1, 4]
-    data.partition: [{name: random}, {name: dirichlet, alpha: 10}, {name: dirichlet, alpha: 0.1}]
-  tuning: {proxy: {callbacks.0.slowdown: 1}}   # each skew has its own rate, which also serves with the slow rank
   variants:
-    All-reduce: {tune: {optimizer.lr: [0.025, 0.05, 0.1, 0.2]}}
-    Local SGD: {exchange: {name: local_sgd}, tune: {optimizer.lr: [0.025, 0.05, 0.1, 0.2]}}
-    D-PSGD: {exchange: {name: "decentralized:DPSGD"}, tune: {optimizer.lr: [0.025, 0.05, 0.1, 0.2]}}
-    Gossip: {exchange: {name: gossip}, tune: {optimizer.lr: [0.025, 0.05, 0.1, 0.2]}}
-    Asynchronous mean: {exchange: {name: async_mean}, tune: {optimizer.lr: [0.025, 0.05, 0.1, 0.2]}}
+    All-reduce, auto:
+      grid: &equal {resources.ranks: [4, 8]}
+    Local SGD, auto: {exchange: {name: local_sgd}, grid: *equal}
+    Asynchronous mean, auto:
+      exchange: {name: async_mean}
+      zip: &with_slow {resources.ranks: [4, 8, 4], callbacks.0.slowdown: [1, 1, 4]}
+    Gossip, auto: {exchange: {name: gossip}, zip: *with_slow}
+    All-reduce, AdamW:   # its rate is tuned for each number of ranks, and the other exchanges take it over
+      optimizer: {name: adamw}
+      schedule: {name: cosine, warmup_fraction: 0.05}
+      grid: *equal
+      tune: {optimizer.lr: {start: 0.01, factor: 2}}
+    Local SGD, AdamW: {extends: "All-reduce, AdamW", exchange: {name: local_sgd}}
+    Asynchronous mean, AdamW: {extends: "All-reduce, AdamW", exchange: {name: async_mean}, zip: *with_slow}
+    Gossip, AdamW: {extends: "All-reduce, AdamW", exchange: {name: gossip}, zip: *with_slow}
+    Uncorrected local SGD, auto: {exchange: {name: local_sgd, correction: false}}
     # Mine:
-    #   exchange: {name: "mine:Exchange"}
-    #   tune: {optimizer.lr: [0.025, 0.05, 0.1, 0.2]}
+    #   extends: "All-reduce, AdamW"
+    #   exchange: {name: "decentralized:DPSGD"}
