@@ -17,6 +17,6 @@ def windows(folder: str, length: int, count: int) -> dict[str, tuple[torch.Tenso
     return {name: (rows[:, :-1], rows[:, 1:]) for name, rows in splits.items()}
 
 
-def by_text(indices: np.ndarray, labels: np.ndarray | None, ranks: int) -> np.ndarray:
+def by_text(indices: np.ndarray, labels: np.ndarray | None, ranks: int) -> np.ndarray:  # noqa: ARG001 - a run passes it
     """Give each rank an equal, consecutive part of the training windows, and so one text."""
     return indices * ranks // (indices.max() + 1)
