@@ -6,6 +6,7 @@ Otherwise ``Pinball(0.95)`` would get the result of ``Pinball(0.5)`` from the sa
 import json
 from functools import partial
 from pathlib import Path
+from textwrap import shorten
 from typing import Any
 
 from torch import nn
@@ -29,13 +30,13 @@ def check_loss_settings(loss: Any, run_dir: Path) -> None:
     for name, value in _settings(loss).items():
         if begun.get(name, value) != value:
             raise ConfigError(
-                f"loss: its {name} is {value}, but the run in {run_dir} has begun with {begun[name]}; give another "
-                f"run_dir, or the earlier loss"
+                f"loss: its {name} is {shorten(value, 80)}, but the run in {run_dir} has begun with "
+                f"{shorten(begun[name], 80)}; give another run_dir, or the earlier loss"
             )
 
 
 def _settings(loss: Any) -> dict[str, str]:
-    """Return the numbers among a module's attributes or a partial's keywords. A run changes neither of the two."""
+    """Return the numbers, and lists of them, in a module's attributes or a partial's keywords. No run changes these."""
     values: dict[str, Any] = {}
     if isinstance(loss, partial):
         values = loss.keywords
@@ -43,4 +44,10 @@ def _settings(loss: Any) -> dict[str, str]:
         for path, module in loss.named_modules():
             own = {name: value for name, value in vars(module).items() if name != "training" and name[0] != "_"}
             values |= {f"{path}.{name}".lstrip("."): value for name, value in own.items()}
-    return {name: repr(value) for name, value in values.items() if type(value) in {bool, int, float}}
+    return {name: repr(value) for name, value in values.items() if _is_numeric(value)}
+
+
+def _is_numeric(value: Any) -> bool:
+    if type(value) in {list, tuple}:
+        return bool(value) and all(map(_is_numeric, value))
+    return type(value) in {bool, int, float}

@@ -174,6 +174,22 @@ def test_a_loss_with_another_setting_does_not_get_the_result_of_a_finished_run()
     assert train(nn.Linear(4, 1), Pinball(0.5), X[:, :1])["test_loss"] == summary["test_loss"]
 
 
+class Pinballs(nn.Module):
+    def __init__(self, quantiles):
+        super().__init__()
+        self.quantiles = quantiles
+
+    def forward(self, outputs, targets):
+        return sum(Pinball(quantile)(outputs, targets) for quantile in self.quantiles)
+
+
+def test_a_loss_with_another_list_does_not_get_the_result_of_a_finished_run():
+    summary = train(nn.Linear(4, 1), Pinballs([0.1, 0.5]), X[:, :1])
+    with pytest.raises(ConfigError, match=r"quantiles is \[0\.1, 0\.9\]"):
+        train(nn.Linear(4, 1), Pinballs([0.1, 0.9]), X[:, :1])
+    assert train(nn.Linear(4, 1), Pinballs([0.1, 0.5]), X[:, :1])["test_loss"] == summary["test_loss"]
+
+
 def test_the_ignored_class_reaches_the_loss_and_stays_out_of_the_accuracy():
     targets, loss = CLASSES.masked_fill(X[:, 3] > 0.5, 255), nn.CrossEntropyLoss(ignore_index=255)
     summary, labelled = train(nn.Linear(4, 3), loss, targets), targets[TEST] != 255
