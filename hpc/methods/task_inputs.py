@@ -67,13 +67,22 @@ class TaskTrial:
     def host_example(self, model: nn.Module, batch: Batch) -> Example | None:
         """Return :meth:`first_call` for a model on the host; None also if a checkpoint could not give it back.
 
-        The task may join the batch with tensors on the device.
+        The task may join the batch with tensors on the device. Keyword arguments that no checkpoint holds, such as
+        functions, are left to the model's defaults.
         """
         for device in dict.fromkeys((torch.device("cpu"), self.device)):
             if (found := self.first_call(model, batch, device)) is not None:
-                on_host: Example = map_tensors(Tensor.cpu, found)
+                on_host: Example = map_tensors(Tensor.cpu, _with_storable_keywords(found))
                 return on_host if _is_storable(on_host) else None
         return None
+
+
+def _with_storable_keywords(example: Example) -> Example:
+    if isinstance(example, Mapping):
+        return {name: value for name, value in example.items() if _is_storable(value)}
+    if isinstance(example, tuple) and example and isinstance(example[-1], KeywordArguments):
+        return _as_example(example[:-1], {name: value for name, value in example[-1].items() if _is_storable(value)})
+    return example
 
 
 def _is_storable(value: Any) -> bool:

@@ -17,6 +17,7 @@ from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.training_checks import auto_strength_keys
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data import BatchLoader, DataSet, constant_baseline
+from structlearn.hpc.data.dataset import TensorSamples
 from structlearn.hpc.data.split_facts import MISSING_TARGETS_KEY
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.hpc.data.stratified_sampling import Indices
@@ -130,8 +131,9 @@ def _refuse_unmasked_loss(config: Config, dataset: DataSet, loader: BatchLoader)
 
 
 def _has_missing_targets(dataset: DataSet, loader: BatchLoader) -> bool:
-    """Return whether one is among the known training targets, or else in the first batch."""
-    known = dataset.train.known_targets()
+    """Return whether one is among the training targets that are in memory, or else in the first batch."""
+    train = dataset.train
+    known = TensorSamples.known_targets(train) if isinstance(train, TensorSamples) else train.known_targets()
     targets = split_batch(loader.first_batch())[1] if known is None else known
     if not isinstance(targets, Tensor) or not targets.is_floating_point():
         return False

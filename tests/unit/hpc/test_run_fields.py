@@ -172,6 +172,14 @@ def test_a_loss_of_torch_is_refused_on_arrays_with_missing_targets():
         train(nn.Linear(3, 3), inputs, inputs.where(inputs < 1, torch.nan), loss=nn.MSELoss())
 
 
+def test_a_loss_of_torch_is_refused_if_few_targets_are_missing():
+    inputs = torch.randn(2000, 3, generator=torch.Generator().manual_seed(0))
+    targets = -inputs
+    targets[::500, 1] = torch.nan
+    with pytest.raises(ConfigError, match="masks out NaN"):
+        train(nn.Linear(3, 3), inputs, targets, loss=nn.MSELoss())
+
+
 def test_rows_of_several_lengths_get_no_default_rmse():
     rows = [(torch.full((5 + number % 3, 2), number / 40), torch.full((5 + number % 3,), 0.5)) for number in range(40)]
     data = {"name": rows, "collate": "pad", "batch_size": 1}

@@ -127,6 +127,23 @@ def test_a_run_loads_although_its_task_passes_a_function(tmp_path):
     assert len(structlearn.load(tmp_path).energy[0].weight) <= 8
 
 
+class BoundedStepper(Stepper):
+    def forward(self, u, *, dt, bound=torch.tanh):
+        return bound(super().forward(u, dt=dt))
+
+
+class BoundedStep:
+    def loss(self, model, batch):
+        return (model(batch["u"][:, 0], dt=0.5, bound=torch.sigmoid) - batch["u"][:, 1]).square().mean()
+
+
+def test_a_function_among_the_keywords_leaves_the_other_arguments_in_the_example(tmp_path):
+    summary = train(tmp_path, BoundedStepper, BoundedStep, TRAJECTORIES, **METHODS["budget"])
+    model, held_out = structlearn.load(tmp_path), torch.utils.data.default_collate(TRAJECTORIES[64:])
+    assert len(model.layers[0].weight) <= 8
+    assert summary["valid_loss"] == pytest.approx(BoundedStep().loss(model, held_out).item(), rel=1e-4)
+
+
 def test_a_branch_that_the_example_misses_gets_its_flops_and_no_batch_norm(tmp_path):
     summary = train(tmp_path, energy, OfMarkedPoints, POINTS, pruning={"name": "scala"})
     assert summary["flops"] == 16 * 2 * (3 + 1)
