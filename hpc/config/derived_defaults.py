@@ -89,8 +89,7 @@ SCALP_WIDTH: Final = 128
 """The width of an MLP whose pace under `scalp` and `auto` a wider one gets.
 
 `auto` moves a weight by at most about its rate in a step, whatever the penalty's strength, and that rate falls with the
-initial width. So without a factor, a wider model takes longer to lose its unused units
-(``experiments/methods/scalp_pace``).
+initial width. So without a factor, a wider model takes longer to lose its unused units.
 
 Rejected: a threshold of 0.01, which settles still sooner, but soon cuts the last hidden layer to under 200 units
 whatever the task, and which remaining units exceeded only twofold; and a smaller start or a higher rate for the output

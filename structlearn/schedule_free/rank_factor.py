@@ -4,12 +4,10 @@ Each rank divides its step by the size of its own gradients, which are noisier t
 mean step is up to sqrt(N) times shorter than that of all-reduce, and a higher rate makes up for it. But a rank keeps
 the noise of its own steps until the exchange has mixed it away, so slow mixing bears only a part of that factor.
 
-Without noise, the mean step is too long by the factor, and a rising beta undoes only a part of that. With equal
-gradients on all ranks, a small transformer's loss was 2.10 without a factor, 2.11 with 4, and 2.35 with 8 (one seed).
+Without noise, the mean step is too long by the factor, and a rising beta undoes only a part of that.
 
-Rejected: the whole factor for every exchange. On 16 simulated ranks, a small transformer's loss under GoSGD with rho
-0.125 was 2.33 without a factor, 2.31 with the 1.4 that it gets here, and 2.36 with 4 (one seed). Also rejected: no
-factor for trained layers, which then move half as far as under all-reduce (experiments/methods/many_ranks).
+Rejected: the whole factor for every exchange, because ranks that mix slowly keep too much of their own noise. Also
+rejected: no factor for trained layers, whose mean step is shortened like that of new ones.
 """
 
 import math

@@ -13,7 +13,7 @@ sys.path.append(str(Path(__file__).resolve().parents[3]))
 import pandas as pd
 from matplotlib.figure import Figure
 
-from experiments.methods.many_ranks.plan import AUTO_TASK, LONG_STEPS, SLOWDOWN, STEPS
+from experiments.methods.many_ranks.plan import LONG_STEPS, SLOWDOWN, STEPS
 from structlearn.analysis.experiment import parse_figure_folders, publish_results
 from structlearn.analysis.style import PAGE_WIDTH, PALETTE, figure_style
 
@@ -63,10 +63,10 @@ def gain_kept(seeds: pd.DataFrame, baselines: pd.DataFrame) -> str:
 
 def score_table(exchanges: pd.DataFrame, baselines: pd.DataFrame) -> pd.DataFrame:
     """Return the results of equally fast ranks. Differences are taken seed by seed."""
-    tuned, plain_auto = tuned_runs(baselines), baselines[(baselines.task == AUTO_TASK) & (baselines.rate == 1)]
+    tuned = tuned_runs(baselines)
     no_lookahead = tuned_runs(baselines[baselines.lookahead == 0])
     rows = []
-    for _, found in pd.concat([tuned, no_lookahead, plain_auto, exchanges]).drop_duplicates().groupby(SETTING):
+    for _, found in pd.concat([tuned, no_lookahead, exchanges]).drop_duplicates().groupby(SETTING):
         run, seeds = found.iloc[0], found.set_index("seed")
         points = seeds.test_accuracy - by_seed(tuned, run.task, run.ranks).test_accuracy
         rows.append(
@@ -80,7 +80,6 @@ def score_table(exchanges: pd.DataFrame, baselines: pd.DataFrame) -> pd.DataFram
                 "accuracy, %": spread(seeds.test_accuracy, ".2f"),
                 "points against tuned all-reduce": spread(points, "+.2f") if points.any() else "",
                 "gain kept, %": gain_kept(seeds, tuned),
-                "gain of untuned auto kept, %": gain_kept(seeds, plain_auto),
                 "bytes, of all-reduce's": "" if run["mode"] == "baseline" else f"{seeds.bytes_fraction.mean():.4f}",
                 "overruns, %": f"{100 * seeds.overrun_fraction.mean():.1f}" if run["mode"] == "mpi" else "",
             }

@@ -8,11 +8,4 @@ sweep:
   grid: {epochs: [10, 30, 100], model.widths: [[128, 128], [512, 512]]}
   variants:
     ScaLP: {pruning: {name: scalp}}
-    ScaLP, lr_scale 1: {pruning: {name: scalp}, optimizer: {name: auto, lr_scale: 1}}
-    ScaLP, lr_scale 4: {pruning: {name: scalp}, optimizer: {name: auto, lr_scale: 4}}
     Not pruned: {}
-  exclude:
-    - {variant: "ScaLP, lr_scale 1", model.widths: [128, 128]}
-    - {variant: "ScaLP, lr_scale 1", epochs: 10}
-    - {variant: "ScaLP, lr_scale 1", epochs: 100}
-    - {variant: "ScaLP, lr_scale 4", model.widths: [128, 128]}

@@ -19,10 +19,4 @@ submit --run_dir runs/mnist_table \
         {variant: ScaLP L2 sqrt_log}, {variant: ScaLP L2 inverse},
         {variant: BN-Lasso, seed: 1}, {variant: BN-Lasso, seed: 2}]'
 
-# Two short trainings at ScaLP's published size.
-submit --run_dir runs/ours --epochs 30 --optimizer '{name: auto}' --pruning.name none --sweep.published null \
-    --regularizers '[{name: input_noise}, {name: label_smoothing, rate: 0.1}]' --sweep.variants '{
-        Narrow MLP: {model.widths: [153, 153], tune: &noise {regularizers.0.deviation: [0.1, 0.6, 1.2]}},
-        budget: {pruning: {name: budget, parameters: 147000, until_step: 1050}, tune: *noise}}'
-
-structlearn paper runs/mnist_table runs/ours --rows variant --score test_accuracy,parameters --width 17
+structlearn paper runs/mnist_table --rows variant --score test_accuracy,parameters --width 17
