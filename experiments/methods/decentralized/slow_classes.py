@@ -1,4 +1,4 @@
-"""The test accuracy of each final model on the slow rank's classes, weighted by their shares of its samples.
+"""The test accuracy of each final model of four ranks on the last rank's classes, weighted by their shares there.
 
 python slow_classes.py runs/decentralized > results/slow_classes.csv
 """
@@ -23,7 +23,7 @@ def accuracy_on_classes(folder: Path, samples: pd.Series) -> float:
 
 def main(sweep: Path) -> None:
     records = load(sweep)
-    runs = records.runs.query("stage == 'final' and `config.data.partition.alpha` == 0.1").copy()
+    runs = records.runs.query("stage == 'final' and world_size == 4").copy()
     shares = records.partition.query("rank == 3").set_index(["run", "label"])["samples"]
     runs["accuracy"] = [100 * accuracy_on_classes(sweep / run, shares[run]) for run in runs["run"]]
     table = runs.groupby(["variant", SLOWDOWN], observed=True)["accuracy"].agg(["mean", "std", "count"])

@@ -34,7 +34,7 @@ sweep:
       optimizer: {name: adamw}
       schedule: {name: cosine, warmup_fraction: 0.05}
       grid: *equal
-      tune: {optimizer.lr: {start: 0.01, factor: 2}}
+      tune: {optimizer.lr: [0.0025, 0.005, 0.01, 0.02]}
     Local SGD, AdamW: {extends: "All-reduce, AdamW", exchange: {name: local_sgd}}
     Asynchronous mean, AdamW: {extends: "All-reduce, AdamW", exchange: {name: async_mean}, zip: *with_slow}
     Gossip, AdamW: {extends: "All-reduce, AdamW", exchange: {name: gossip}, zip: *with_slow}
