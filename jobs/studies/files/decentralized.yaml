@@ -19,7 +19,7 @@ answer: last
 data: {name: fashion-mnist, batch_size: 32, partition: {name: dirichlet, alpha: 0.1}}
 model: {name: cnn, channels: [8, 16], kernels: [3, 3], pool: 2, hidden: [64]}
 callbacks: [{name: "decentralized:Pace", seconds: 0.025, slowdown: 1}]
-resources: {ranks: 4}
+resources: {ranks: 4, nodes: 2}   # on a cluster, whose nodes often have four GPUs
 sweep:
   seeds: 3
   variants:
@@ -30,14 +30,17 @@ sweep:
       exchange: {name: async_mean}
       zip: &with_slow {resources.ranks: [4, 8, 4], callbacks.0.slowdown: [1, 1, 4]}
     Gossip, auto: {exchange: {name: gossip}, zip: *with_slow}
-    All-reduce, AdamW:   # its rate is tuned for each number of ranks, and the other exchanges take it over
+    All-reduce, AdamW:
       optimizer: {name: adamw}
       schedule: {name: cosine, warmup_fraction: 0.05}
       grid: *equal
-      tune: {optimizer.lr: [0.0025, 0.005, 0.01, 0.02]}
-    Local SGD, AdamW: {extends: "All-reduce, AdamW", exchange: {name: local_sgd}}
-    Asynchronous mean, AdamW: {extends: "All-reduce, AdamW", exchange: {name: async_mean}, zip: *with_slow}
-    Gossip, AdamW: {extends: "All-reduce, AdamW", exchange: {name: gossip}, zip: *with_slow}
+      tune: {optimizer.lr: [0.0025, 0.005, 0.01, 0.02, 0.04]}
+    Local SGD, AdamW:
+      extends: "All-reduce, AdamW"
+      exchange: {name: local_sgd}
+      tune: &rate {optimizer.lr: [0.005, 0.01, 0.02]}   # each exchange and setting has its own trials
+    Asynchronous mean, AdamW: {extends: "All-reduce, AdamW", exchange: {name: async_mean}, zip: *with_slow, tune: *rate}
+    Gossip, AdamW: {extends: "All-reduce, AdamW", exchange: {name: gossip}, zip: *with_slow, tune: *rate}
     Uncorrected local SGD, auto: {exchange: {name: local_sgd, correction: false}}
     # Mine:
     #   extends: "All-reduce, AdamW"
