@@ -6,14 +6,16 @@ here=$(dirname "$0")
 results=$here/results
 
 structlearn init --study decentralized --force
-cp "$here/texts.yaml" "$here/texts.py" .
-for name in decentralized texts; do
+cp "$here/causes.yaml" "$here/texts.yaml" "$here/texts.py" .
+for name in decentralized causes texts; do
   structlearn submit "$name.yaml" --cluster local
   structlearn status "runs/$name" --follow
 done
 
 structlearn collect runs/decentralized --artifact "$results/decentralized.zip"
 python "$here/slow_classes.py" runs/decentralized > "$results/slow_classes.csv"
+structlearn paper runs/causes --score test_accuracy --out paper
+cp paper/table.csv "$results/causes.csv"
 structlearn paper runs/texts --score test_accuracy --score test_loss --score network_bytes --out paper
 cp paper/table.csv "$results/texts.csv"
 

@@ -1,7 +1,7 @@
 # Source: structlearn
 # Table: four exchanges on skewed data, on four and eight ranks, and with a slow rank
 # Data: Fashion-MNIST
-# Cost: 2 CPU-hours, measured on an AMD EPYC
+# Cost: 3 CPU-hours, measured on an AMD EPYC
 #
 # The ranks train a small CNN, each on its own share of the samples, which has few classes.
 # `paper --only callbacks.0.slowdown=1 --columns resources.ranks --score test_accuracy` is for equal ranks.
