@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.shard_groups import ShardGroups
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.exchange.compressed.codecs import codec_tables
 from structlearn.hpc.exchange.compressed.corrected_exchange import CorrectedExchange
 from structlearn.hpc.exchange.messages.exchanged_tensors import running_averages as running_averages
 from structlearn.hpc.exchange.messages.exchanged_tensors import weights_and_buffers as weights_and_buffers
@@ -22,6 +23,7 @@ from structlearn.hpc.exchange.messages.pause_schedule import Pause as Pause
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule as PauseSchedule
 from structlearn.hpc.exchange.sharded import ShardedLocalSgd, ShardedSync
 from structlearn.hpc.exchange.strategy import Exchange as Exchange
+from structlearn.torch_utils.restore_state import model_device
 
 
 def build_exchange(
@@ -41,6 +43,7 @@ def build_exchange(
     module = import_module(f"structlearn.hpc.exchange.{config.exchange.strategy_module}")
     strategy: Exchange = module.build_strategy(config, comm, model, optimizer, pause_schedule)
     if isinstance(strategy, CorrectedExchange):
+        codec_tables(model_device(model))  # otherwise a step would wait for their copies
         strategy.add_correction(config, optimizer, knows_shares=knows_shares)
     return strategy
 

@@ -28,7 +28,6 @@ NAMED_WAITS = {
     "DelayedFlags.seen (event)": lambda steps: steps,  # Alrao
     "DelayedRead.read (event)": lambda steps: steps / 4 + 4,  # auto; the steps after pauses are not among `steps`
     "HostLead.wait_for_mark (event)": lambda steps: 2 * steps,  # asynchronous exchanges
-    "_codec_table": lambda _: 3,  # a codec has up to three, which are copied once
     "InMemoryLoader._index_rows": lambda _: 4,  # a new pass over the data
 }
 """The waits that `Compute` names, and how often each may occur in so many steps. Progress lines are off."""
