@@ -141,6 +141,7 @@ def train(model, *methods):
 @pytest.mark.gpu
 def test_a_budget_needs_little_more_device_memory_than_the_frozen_model(monkeypatch):
     monkeypatch.setattr("structlearn.torch_utils.reductions._MAX_SQUARED", 1 << 16)
+    monkeypatch.setattr("structlearn.torch_utils.undo_writes.MAX_COPIED_BYTES", 1 << 16)
     peaks = []
     for methods in ([], [budget(flops=0.3)]):
         gc.collect()
