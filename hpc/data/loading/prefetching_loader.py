@@ -8,6 +8,7 @@ and shards of unequal length would need a message in every step to agree on the 
 """
 
 import math
+from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import cached_property, partial
@@ -246,15 +247,21 @@ class StreamLoader(PrefetchingLoader):
 
     def _read_stream(self, cursor: StreamCursor, positions: Iterable[int], known: PassStart) -> Generator[_Read]:
         """Yield the batches at these positions on the device, each with the pass of its last sample."""
-        tasks = (partial(self._read, cursor, position, known) for position in positions)
+        passes: deque[PassStart] = deque()  # beside the batches, since a bookmark's tensors must stay on the host
+
+        def read(position: int) -> Batch:
+            samples, last_pass = cursor.read(position, self._batch_size, known)
+            passes.append(last_pass)
+            return self._collate(samples, position)
+
+        tasks = (partial(read, position) for position in positions)
         started = (start_reading(task, self._threads, self._format.device) for task in tasks)
         with closing(self._copier.to_device(read_ahead(started, self._threads, self._ahead))) as on_device:
-            for batch, last_pass in on_device:
-                yield self._head.finish_batch(batch, self._format, training=True), last_pass
+            for batch in on_device:
+                yield self._head.finish_batch(batch, self._format, training=True), passes.popleft()
 
-    def _read(self, cursor: StreamCursor, position: int, known: PassStart) -> _Read:
+    def _collate(self, samples: list[Any], position: int) -> Batch:
         batcher = self._train.batcher
-        samples, last_pass = cursor.read(position, self._batch_size, known)
         draw = seed_for(batcher.seed, "data", _COLLATE_KEY, position)
         what = f"the batch at sample {position} of the stream"
-        return batcher.make_batch(samples, draw, what, training=True), last_pass
+        return batcher.make_batch(samples, draw, what, training=True)
