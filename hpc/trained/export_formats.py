@@ -41,6 +41,7 @@ replaces them only if none has changed.
 | `split` | how the samples were split: `samples`, `seed`, `data_seed`, any `test_seed`, and if it is `inherited` |
 | `order` | for each order of the samples, the pass and the number of its samples at which training ended |
 | `constant` | the score of the best constant prediction |
+| `steps_from_scratch` | present if a built-in model began with random weights: the steps that it has trained |
 
 With `preprocessing`, the order is `(x - mean) / std`, contrast normalization, whitening, and a central crop
 whose offset is rounded down. The whitening is `(x.flatten(1) - mean) @ matrix`, with the two tensors of
