@@ -113,7 +113,7 @@ def test_workers_do_not_run_the_main_script_again_and_serve_an_evaluation(cold, 
         "import structlearn, torch\nopen('starts', 'a').write('x')\n"
         "data = {'name': 'lab:Points', 'workers': 1}\n"
         "run = structlearn.train(data=data, model=torch.nn.Linear(3, 2), optimizer='sgd', epochs=1, run_dir='run')\n"
-        "assert abs(structlearn.evaluate('run')['test_loss'] - run['test_loss']) < 1e-6\n"
+        "assert abs(structlearn.evaluate('run')['valid_loss'] - run['valid_loss']) < 1e-6\n"
     )
     subprocess.run([sys.executable, "main.py"], cwd=tmp_path, env=cold, check=True)
     assert (tmp_path / "starts").read_text() == "x"

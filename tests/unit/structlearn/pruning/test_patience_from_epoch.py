@@ -15,7 +15,7 @@ def phases(folder, **options) -> list[str]:
         data={"name": "digits", "train_size": 64, "batch_size": 64},
         model={"name": "mlp", "widths": [4]},
         optimizer={"name": "sgd", "lr": 0},
-        pruning={"name": "norm", "patience": 1, **options},
+        pruning={"name": "norm", "strength": 0.01, "patience": 1, **options},
         progress="none",
     )
     return load(folder).pruning["phase"].tolist()
