@@ -55,7 +55,7 @@ from structlearn.hpc.config.sections.model import (
     Vgg,
     effective_norm,
 )
-from structlearn.hpc.config.sections.optimizer import Adam, Alrao, Auto
+from structlearn.hpc.config.sections.optimizer import Adam, Auto
 from structlearn.hpc.config.source_model import follow_source_model, read_safetensors_header
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CONFIG_FILE, MANIFEST_FILE
 from structlearn.hpc.runtime.errors import ConfigError
@@ -434,8 +434,8 @@ def auto_for_penalty_with_target(config: Config, given: Collection[str]) -> Mapp
 def rates_as_in_own_loop(config: Config, given: Collection[str]) -> Mapping[str, Any]:
     """Take the rates of Alrao and of scaled layers from the methods. Adam's then follows the outputs (`lr: null`)."""
     is_scaled = config.pruning.adds_scaling
-    if isinstance(config.optimizer, Alrao):
-        return {"optimizer.lr_min": config.optimizer.lowest_rate(is_scaled=is_scaled)}
+    if options := config.optimizer.options_for_layers(is_scaled=is_scaled):
+        return {f"optimizer.{name}": value for name, value in options.items()}
     if not is_scaled or "optimizer.lr" in given:
         return {}
     default = avoid_sgd_by_default(without_optional_proximal(config), given).get("optimizer")

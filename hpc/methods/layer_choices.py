@@ -13,7 +13,6 @@ from typing import Any, Final
 import torch
 from torch import nn
 
-from structlearn.alrao import Alrao
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.checks.model_checks import adds_batch_norms
 from structlearn.hpc.config.run_config import Config
@@ -28,6 +27,7 @@ from structlearn.methods.method import Setting
 from structlearn.scala.batch_norm_trial import layers_unfit_for_batch_norm
 from structlearn.tasks.batch_tree import Batch, map_tensors, split_batch
 from structlearn.tasks.model_call import ModelCall
+from structlearn.torch_utils.model_traits import model_traits
 from structlearn.training.core import TrainingCore
 
 _NORMS_KEY: Final = "without_batch_norm"
@@ -36,10 +36,9 @@ _HEAD_KEY: Final = "has_1d_or_3d_head"
 
 def describe_layer_choices(training: TrainingCore) -> dict[str, Any]:
     """Return the entries for the description of the run's data."""
-    model = training.model
     choices = {
         _NORMS_KEY: list(training.setting.without_batch_norm or ()),
-        _HEAD_KEY: isinstance(model, Alrao) and model.heads.dimensions in {1, 3},
+        _HEAD_KEY: model_traits(training.model).head_dimensions in {1, 3},
     }
     return {key: value for key, value in choices.items() if value}
 

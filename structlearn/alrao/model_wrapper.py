@@ -280,6 +280,11 @@ class Alrao(nn.Module, ModelTraits):
         return self.loss
 
     @property
+    def head_dimensions(self) -> int:
+        """The spatial dimensions of the heads; 0 for linear ones."""
+        return self.heads.dimensions
+
+    @property
     def kept_head(self) -> int | None:
         """The same as :attr:`only`."""
         return self.only

@@ -176,6 +176,10 @@ class alrao(AllRates):
 
         return SGD(model, momentum=self.momentum, nesterov=self.nesterov, **self._optimizer_options(model, seed))
 
+    def options_for_layers(self, *, is_scaled: bool) -> dict[str, object]:
+        """Return the lowest rate."""
+        return {"lr_min": self.lowest_rate(is_scaled=is_scaled)}
+
     def own_problems(self, context: Context) -> OptionProblems:
         """Also refuse Nesterov's momentum without a momentum."""
         yield from super().own_problems(context)

@@ -111,6 +111,14 @@ class MethodFacts(LengthFacts):
         """The layers to which its penalty is limited; None: all."""
         return None
 
+    def options_for_layers(self, *, is_scaled: bool) -> dict[str, object]:
+        """Return the values of the options whose defaults depend on whether the model has scaled layers."""
+        return {}
+
+    def options_for_barely_trained(self) -> dict[str, object]:
+        """Return the options that change if the model's loaded weights have hardly been trained."""
+        return {}
+
     def shrinks(self, *, sgd: bool) -> bool:
         """Return whether the method takes proximal steps, given whether the optimizer is torch's SGD."""
         return False

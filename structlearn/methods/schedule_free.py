@@ -189,6 +189,10 @@ class auto(ScheduleFreeMethod):
         """Whether `pretrained` names any layer."""
         return None if self.pretrained is None else bool(self.pretrained)
 
+    def options_for_barely_trained(self) -> dict[str, object]:
+        """Treat such weights as new ones, unless `pretrained` is given."""
+        return {"pretrained": False} if self.pretrained is None else {}
+
     def _create_optimizer(self, parameters: "Iterable[Any]", weight_decay: Any) -> "ScheduleFreeAdamW":
         from structlearn.schedule_free.auto_optimizer import AutoOptimizer
 

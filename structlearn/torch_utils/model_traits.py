@@ -33,6 +33,11 @@ class ModelTraits:
         return None
 
     @property
+    def head_dimensions(self) -> int:
+        """The spatial dimensions of the heads; 0 for linear ones, and without heads."""
+        return 0
+
+    @property
     def kept_head(self) -> int | None:
         """The index of the only remaining head; None unless the others were removed."""
         return None

@@ -1,9 +1,8 @@
 """Let `auto` train weights as new ones if their run has hardly trained them."""
 
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
-from structlearn import methods
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.methods.final_model import STEPS_FROM_SCRATCH_KEY
 from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights
@@ -27,7 +26,8 @@ def optimizer_for_weights(config: Config, pretrained: PretrainedWeights | None) 
     A resumed run has auto's verdicts in its checkpoint.
     """
     optimizer = config.optimizer
-    if pretrained is None or not isinstance(optimizer, methods.auto) or optimizer.pretrained is not None:
+    options: dict[str, Any] = optimizer.options_for_barely_trained()
+    if pretrained is None or not options or not isinstance(optimizer, Method):
         return {}
     steps = (pretrained.about or {}).get(STEPS_FROM_SCRATCH_KEY, MIN_PRETRAINING_STEPS)
-    return {"optimizer.name": replace(optimizer, pretrained=False)} if steps < MIN_PRETRAINING_STEPS else {}
+    return {"optimizer.name": replace(optimizer, **options)} if steps < MIN_PRETRAINING_STEPS else {}
