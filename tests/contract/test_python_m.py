@@ -1,6 +1,7 @@
 """``python -m structlearn`` does what the command ``structlearn`` does, wherever it is started."""
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -57,10 +58,11 @@ def test_it_submits_the_runs_and_the_code_that_the_command_submits(tmp_path, col
     (tmp_path / "train.py").write_text("import helper, structlearn\nstructlearn.job().log(loss=helper.LOSS)\n")
     (tmp_path / "helper.py").write_text("LOSS = 1.0\n")
     (tmp_path / "sweep.yaml").write_text("command: python train.py {x}\nsweep: {grid: {x: [1]}}\n")
+    activated = cold | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{cold['PATH']}"}  # the command's `python`
     stored = []
     for program in (COMMAND, MODULE):
         line = [*program, "submit", "sweep.yaml", "--cluster", "debug", "--run_dir", "runs"]
-        subprocess.run(line, cwd=tmp_path, env=cold, capture_output=True, timeout=300, check=True)
+        subprocess.run(line, cwd=tmp_path, env=activated, capture_output=True, timeout=300, check=True)
         (status,) = tmp_path.glob("runs/*/status.json")
         assert json.loads(status.read_text())["state"] == "done"
         stored.append(sorted(tmp_path.glob("runs/**/*")))
