@@ -43,8 +43,8 @@ FIRST_OF_FUNCTION_S = 0.3
 FIRST_OF_FILE_S = 1.3
 """A file mostly tests one feature, so its cheapest case stays unless it costs more than this."""
 NEWEST_RELEASE = "0.6.0"
-WHOLE_FILES = ("tests/contract/test_choices.py", "tests/contract/test_import_isolation.py")
-"""An edit anywhere in the source can fail these, but touches neither. So the gate needs them in ``make test``."""
+WHOLE_FILES = tuple(f"tests/contract/test_{name}.py" for name in ("choices", "class_checks", "import_isolation"))
+"""An edit anywhere in the source can fail these, but touches none of them. So the gate needs them in ``make test``."""
 REQUIRED = (
     *(f"{file}::*" for file in WHOLE_FILES),
     # a user's first steps, and the manual
