@@ -22,7 +22,7 @@ class Compute:
       give them back.
 
     The host waits for a GPU at cuts, evaluations and checkpoints, at the start of a pass over the data, when
-    `exchange.balance` changes the shares, and at the first use of a method or codec. Other steps wait only for:
+    `exchange.balance` changes the shares, and at the first use of a method. Other steps wait only for:
 
     | cause | how often |
     |---|---|
