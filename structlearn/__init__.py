@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from structlearn.training import prepare as prepare
     from structlearn.training.one_line import optimizer as optimizer
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 """Version of the package."""
 
 __all__ = [
