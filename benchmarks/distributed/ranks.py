@@ -119,7 +119,7 @@ def simulate(
     """Return the CPU seconds of one rank in a mean. ``sent`` gets the bytes of each of its messages."""
     sent.clear()
     comm = SimpleNamespace(rank=0, size=ranks, Isend=lambda out, *_: sent.append(out.nbytes), Irecv=lambda *_: None)
-    mpi = SimpleNamespace(Request=SimpleNamespace(Testall=lambda _: True))
+    mpi = SimpleNamespace(Request=SimpleNamespace(Testall=lambda *_: True))
     start = time.process_time()
     kind(lambda _: None, mpi, comm, values, ranks, 0, spare).wait()
     return time.process_time() - start

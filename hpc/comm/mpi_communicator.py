@@ -271,7 +271,7 @@ class MpiCommunicator(Communicator):
 
         Generic MPI error classes come from the peer, for example a rank that was killed while MPICH read its memory.
         Specific classes (message truncated, invalid argument) are local mistakes. An error in one of several requests
-        that are tested together counts as generic.
+        counts as generic if MPI does not say which has failed.
         """
         if super().is_rank_failure(error):  # from a group of torch.distributed among the same ranks
             return True

@@ -3,6 +3,7 @@
 import contextlib
 import math
 import os
+import re
 import signal
 import sys
 import time
@@ -42,6 +43,8 @@ from structlearn.hpc.runtime.stop_signals import ENDED_BY_SIGNAL
 PROCESS_EXIT_WAIT_S: Final = 0.3
 """Longest wait, in seconds, for the process of a lost rank to disappear."""
 MAX_RANKS_LISTED: Final = 8
+_MEMORY_READ_REFUSED: Final = re.compile(r"process_vm_readv failed \(errno (1|38)\)")
+"""MPICH's error if the kernel forbids (EPERM) or lacks (ENOSYS) the call with which it copies between ranks."""
 
 
 def abort_all_ranks(
@@ -161,6 +164,11 @@ def _code_and_message(error: BaseException, comm: Communicator) -> tuple[int, st
     code = error.exit_code if isinstance(error, RunError) else 1
     message = str(error) if isinstance(error, RunError) else f"{type(error).__name__}: {error}"
     message = hide_environment_secrets(message)  # before it is shortened, which could leave half of a secret
+    if _MEMORY_READ_REFUSED.search(message):
+        return code, (
+            f"this machine does not let MPI read another rank's memory ({message.splitlines()[-1].strip()}); "
+            "export MPIR_CVAR_CH4_CMA_ENABLE=0, and run the same command again"
+        )
     return code, f"{RANK_LOST_MESSAGE} ({message.strip()})" if comm.is_rank_failure(error) else message
 
 

@@ -47,6 +47,29 @@ def test_a_rank_that_never_comes_is_an_error(file, number, ranks):
     assert done.stdout.count("passed") == 1, done.stderr
 
 
+UNEQUAL_ROWS = """
+import torch
+from structlearn.hpc.comm.connect import connect_ranks
+
+comm = connect_ranks(300.0)
+from mpi4py import MPI
+
+rows = torch.zeros(2, 8 * (1 + comm.rank), dtype=torch.uint8, device="cpu")
+try:
+    comm.open_all_to_all().start(rows, rows.clone(), "send too much to rank 0").wait()
+except MPI.Exception as error:
+    print(comm.rank, error.Get_error_class() == MPI.ERR_TRUNCATE, comm.is_rank_failure(error), flush=True)
+comm.barrier("both have tried")
+"""
+
+
+@pytest.mark.parallel
+def test_a_failed_message_of_a_collective_raises_its_own_error_and_is_no_lost_rank(ranks, tmp_path):
+    (tmp_path / "rows.py").write_text(UNEQUAL_ROWS)
+    done = ranks(2, str(tmp_path / "rows.py"))
+    assert done.stdout == "0 True False\n", done.stderr
+
+
 LEAVE = """
 import contextlib, os, signal, time
 from pathlib import Path

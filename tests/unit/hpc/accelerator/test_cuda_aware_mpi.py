@@ -202,7 +202,7 @@ class Messages:
         return arrived
 
 
-def every(requests):
+def every(requests, _statuses=None):
     return sum(request() for request in requests) == len(requests)
 
 
