@@ -42,7 +42,7 @@ FIRST_OF_FUNCTION_S = 0.3
 """A function has checks of its own even if it adds no line, so its cheapest case stays up to this cost."""
 FIRST_OF_FILE_S = 1.3
 """A file mostly tests one feature, so its cheapest case stays unless it costs more than this."""
-NEWEST_RELEASE = "0.6.0"
+NEWEST_RELEASE = "0.8.0"
 WHOLE_FILES = tuple(f"tests/contract/test_{name}.py" for name in ("choices", "class_checks", "import_isolation"))
 """An edit anywhere in the source can fail these, but touches none of them. So the gate needs them in ``make test``."""
 REQUIRED = (
@@ -53,7 +53,7 @@ REQUIRED = (
     "*::test_the_reference_is_current",
     "*::test_what_the_scripts_import_from_the_package_exists",
     # stored files
-    f"*::test_a_program_runs_*{NEWEST_RELEASE}*",
+    f"*::test_a_program_loads_*{NEWEST_RELEASE}*",
     f"*::test_a_stopped_run_reaches_*{NEWEST_RELEASE}*",
     f"*::test_a_finished_run_gives_*{NEWEST_RELEASE}-alrao?",
     f"*::test_the_paused_runs_of_*{NEWEST_RELEASE}*",

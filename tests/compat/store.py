@@ -32,10 +32,12 @@ STOPPED = {
     "capped": (1, 50),
     "local": (2, 27),
     "scaled": (1, 50),
+    "skewed": (2, 27),
+    "stateful": (1, 25),
 }
 """Runs that are stored in their middle, with their numbers of ranks and the step that asks for the stop."""
-REPRODUCIBLE = ("stopped", "frozen", "custom", "balanced", "attributes", "signs", "capped", "local", "scaled")
-"""Those of them whose summary without a stop is stored too."""
+REPRODUCIBLE = STOPPED.keys() - {"sharded", "gossip", "async"}
+"""Those of them whose summary and validation losses without a stop are stored too."""
 
 
 def python(folder, arguments, *, code=0, **variables):
@@ -83,6 +85,9 @@ def make_runs(folder):
         command = f"train {name}.yaml --ranks {ranks} --json"
         if name in REPRODUCIBLE:
             (folder / f"{name}.json").write_text(structlearn(folder, command))
+            analysis.load(folder / name).epochs[["step", "valid_loss"]].to_csv(
+                folder / f"{name}-losses.csv", index=False
+            )
             if name == "custom":
                 save_epochs(folder / name, "step", "samples", "network_bytes")
             shutil.rmtree(folder / name)

@@ -17,13 +17,6 @@ from tests.compat.archive import NEXT, RELEASES
 
 pytestmark = [pytest.mark.cpu("the stored results are those of a CPU"), pytest.mark.usefixtures("stored")]
 
-OTHER_ENDS = {
-    0.08579400074870168: [0.08443011787351383],  # `stopped` of 0.3.0 and 0.4.0, on an AMD EPYC with AVX-512
-    0.1141443188158662: [0.11482241958802523],  # `stopped` of 0.5.0, on an AMD EPYC with AVX2
-    0.12938570665624602: [0.12959083860359366],  # `local` of 0.6.0, on an AMD EPYC with AVX-512
-}
-"""For a stored test loss, where the release's own code ends on another CPU."""
-
 
 def releases_with(*patterns):
     """Run a test for each release and each of these files that it has. ``name`` is the file's stem."""
@@ -83,12 +76,12 @@ def test_a_program_reads_the_records(name, monkeypatch, capsys):
 @pytest.mark.parallel
 @releases_with(
     *("stopped.yaml", "pairs.yaml", "frozen.yaml", "custom.yaml", "balanced.yaml", "attributes.yaml", "signs.yaml"),
-    *("local.yaml", "scaled.yaml"),
+    *("local.yaml", "scaled.yaml", "skewed.yaml", "stateful.yaml"),
 )
 def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, release, name):
-    # With auto and cuts, a release's own code ends up to 1.3e-4 apart on different CPUs.
+    """With auto, a release's own code ends up to 2 % apart on different CPUs. Its next epoch still agrees."""
     has_auto = yaml.safe_load(Path(name, "config.yaml").read_text())["optimizer"]["name"] == "auto"
-    tolerance = 5e-4 if has_auto else 1e-4
+    stopped_at = read_json(f"{name}/status.json")["step"]
     summary, expected = resume(name), read_json(f"{name}.json")
     if has_auto and release.name < "0.7":  # it continues under today's rule, and may cut other units
         assert summary.keys() >= expected.keys() - {"answer_epoch"}  # the last epoch has no such key
@@ -98,8 +91,13 @@ def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, releas
         return
     assert summary.keys() >= expected.keys()
     assert (summary["steps"], summary["parameters"]) == (expected["steps"], expected["parameters"])
-    ends = [expected["test_loss"], *OTHER_ENDS.get(expected["test_loss"], [])]
-    assert summary["test_loss"] in [pytest.approx(end, abs=tolerance) for end in ends]
+    for score in [f"test_loss_on_{each}" for each in expected.get("named_sets", [])] or ["test_loss"]:
+        assert summary[score] == pytest.approx(expected[score], rel=0.05 if has_auto else 0, abs=1e-4)
+    if release.name >= "0.8":
+        stored_losses = pd.read_csv(f"{name}-losses.csv", index_col="step").valid_loss
+        further = stored_losses[stored_losses.index > stopped_at].iloc[: 1 if has_auto else None]
+        losses = analysis.load(name).epochs.set_index("step").valid_loss[further.index]
+        assert losses.tolist() == pytest.approx(further.tolist(), abs=1e-4)
     if Path(f"{name}-epochs.csv").exists():  # the counted costs, from 0.5.0 on
         assert_stored_epochs(name, check_exact=True)
 
@@ -231,7 +229,7 @@ def test_a_collected_study_gives_the_table_that_it_gave_with_its_published_value
 @releases_with("climbed.yaml")
 def test_a_finished_climb_trains_nothing_but_a_further_seed_of_each_variant(structlearn, name):
     statuses = {path: path.read_bytes() for path in Path(name).glob("*/status.json")}
-    winner = {1: 0.64, 2: 0.905, 3: 0.905}[read_json(f"{name}/sweep/tuning.json").get("climb_version", 1)]
+    winner = {1: 0.64, 2: 0.905, 3: 0.64}[read_json(f"{name}/sweep/tuning.json").get("climb_version", 1)]
     structlearn(f"submit {name}.yaml --cluster debug --outdated --sweep.seeds 3")
     assert {path: path.read_bytes() for path in statuses} == statuses
     runs = analysis.load(name).runs

@@ -1,0 +1,7 @@
+run_dir: capped
+seed: 5
+epochs: 4
+data: {name: digits, batch_size: 32}
+callbacks: [{name: "stop:StopOnce"}]
+model: {name: mlp, widths: [16]}
+optimizer: {name: alrao}

@@ -1,0 +1,3 @@
+run_dir: requeued
+command: python requeued.py {run_dir}
+max_requeues: 1
