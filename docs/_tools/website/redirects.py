@@ -126,7 +126,10 @@ MOVED = {
         "what-counts-as-secret": "guides/analysis.html#what-counts-as-secret",
         "who-can-read-your-files": "guides/analysis.html#who-can-read-your-files",
     },
-    "concepts/comparisons.html": dict.fromkeys(("estimated-costs", "the-csv-files"), "reference/commands.html#paper"),
+    "concepts/comparisons.html": {
+        "estimated-costs": "concepts/comparisons.html#costs",
+        "the-csv-files": "reference/commands.html#paper",
+    },
     "guides/studies.html": {
         "know-the-cost": "guides/studies.html#train-it",
         "get-the-data": "guides/studies.html#choose-a-study",
