@@ -223,7 +223,8 @@ def test_a_run_with_a_job_has_the_new_monitor_at_its_end(is_training, trained, t
     cluster.finish()
     assert trained[1:] == [run_dir.absolute()]
     assert results() == results("fresh")
-    assert have_same_weights("runs", "fresh") != is_training
+    with pytest.raises(RunError, match="was not kept") if is_training else nullcontext():
+        assert have_same_weights("runs", "fresh")
 
 
 def exported(run_dir, name):

@@ -83,7 +83,7 @@ def test_a_zero_of_the_characteristic_function_is_found():
 def test_heavy_tails_are_found_and_have_few_moments():
     heavy = ByCharacteristicFunction(student, stats.t(9).logpdf)
     assert heavy.outside == ("the posterior's density falls like |x|^-10, not faster than any power",)
-    assert heavy.moment(6) == pytest.approx(stats.t(9).moment(6))
+    assert heavy.moment(6) == pytest.approx(15 * 9**3 / (7 * 5 * 3))  # the closed form for Student's t
     assert heavy.moment(10) == math.inf
     assert math.isnan(heavy.moment(11))
 
