@@ -17,6 +17,9 @@ from tests.compat.archive import NEXT, RELEASES
 
 pytestmark = [pytest.mark.cpu("the stored results are those of a CPU"), pytest.mark.usefixtures("stored")]
 
+OTHER_ENDS = {}
+"""For a stored test loss, a list of those at which the release's own code ends on other CPUs."""
+
 
 def releases_with(*patterns):
     """Run a test for each release and each of these files that it has. ``name`` is the file's stem."""
@@ -79,7 +82,7 @@ def test_a_program_reads_the_records(name, monkeypatch, capsys):
     *("local.yaml", "scaled.yaml", "skewed.yaml", "stateful.yaml"),
 )
 def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, release, name):
-    """With auto, a release's own code ends up to 2 % apart on different CPUs. Its next epoch still agrees."""
+    """With auto, rounding grows. If only the end differs on another CPU, add that release's own to `OTHER_ENDS`."""
     has_auto = yaml.safe_load(Path(name, "config.yaml").read_text())["optimizer"]["name"] == "auto"
     stopped_at = read_json(f"{name}/status.json")["step"]
     summary, expected = resume(name), read_json(f"{name}.json")
@@ -92,7 +95,8 @@ def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, releas
     assert summary.keys() >= expected.keys()
     assert (summary["steps"], summary["parameters"]) == (expected["steps"], expected["parameters"])
     for score in [f"test_loss_on_{each}" for each in expected.get("named_sets", [])] or ["test_loss"]:
-        assert summary[score] == pytest.approx(expected[score], rel=0.05 if has_auto else 0, abs=1e-4)
+        ends = [expected[score], *OTHER_ENDS.get(expected[score], [])]
+        assert summary[score] in [pytest.approx(end, abs=5e-4 if has_auto else 1e-4) for end in ends]
     if release.name >= "0.8":
         stored_losses = pd.read_csv(f"{name}-losses.csv", index_col="step").valid_loss
         further = stored_losses[stored_losses.index > stopped_at].iloc[: 1 if has_auto else None]
