@@ -11,7 +11,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from structlearn.hpc.comm.mpi_lock import MPI_LOCK
+from structlearn.hpc.comm.mpi_lock import MPI_LOCK, call_mpi
 from structlearn.torch_utils.traffic import count_all_gather
 
 if TYPE_CHECKING:  # import torch lazily: ranks connect before loading it, which takes seconds
@@ -72,19 +72,18 @@ class Transfer(ABC):
             sends = [
                 self._comm.Isend(piece, rank, tag) for rank, flat in out.items() for piece in _as_byte_chunks(flat)
             ]
-        return partial(self._test_all, receives + sends, [])
+        return partial(call_mpi, self._test_all, receives + sends, [])
 
     def _test_all(self, requests: list[Any], statuses: list[Any]) -> bool:
         """Return whether all requests are done. If one has failed, raise its error: Testall's own names no cause."""
-        with MPI_LOCK:
-            try:
-                return bool(self._mpi.Request.Testall(requests, statuses))
-            except self._mpi.Exception as error:
-                if error.Get_error_class() == self._mpi.ERR_IN_STATUS:
-                    for status in statuses:
-                        if status.Get_error() not in {self._mpi.SUCCESS, self._mpi.ERR_PENDING}:
-                            raise self._mpi.Exception(status.Get_error()) from error
-                raise
+        try:
+            return bool(self._mpi.Request.Testall(requests, statuses))
+        except self._mpi.Exception as error:
+            if error.Get_error_class() == self._mpi.ERR_IN_STATUS:
+                for status in statuses:
+                    if status.Get_error() not in {self._mpi.SUCCESS, self._mpi.ERR_PENDING}:
+                        raise self._mpi.Exception(status.Get_error()) from error
+            raise
 
 
 def _as_byte_chunks(values: "torch.Tensor") -> list[Any]:
