@@ -12,6 +12,12 @@ NEXT = Path(__file__).with_name("next")
 ARCHIVE = "stored.tar.xz"
 STORED_FOLDER = "/data/example"
 """The folder in which the stored sweeps say that they ran."""
+PORTABLE_ARITHMETIC = {"MKL_CBWR": "COMPATIBLE", "ATEN_CPU_CAPABILITY": "avx2"}
+"""With these variables, torch takes the same kernels on Intel's and AMD's CPUs.
+
+Rounding grows in a run with auto, whose test loss ends up to 2 % apart with other kernels.
+0.8.0 was stored without these variables, and ends within the bound with them.
+"""
 FILES_WITH_PATHS = (
     "launch.json",
     "submissions.jsonl",

@@ -74,9 +74,9 @@ def python(stored, environment):
     path = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
     env = environment | {"PATH": path, "CUDA_VISIBLE_DEVICES": ""}
 
-    def run(arguments):
+    def run(arguments, **variables):
         command = [sys.executable, *shlex.split(arguments)]
-        done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+        done = subprocess.run(command, env=env | variables, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
@@ -86,4 +86,4 @@ def python(stored, environment):
 @pytest.fixture
 def structlearn(python):
     """Run a command in the same way."""
-    return lambda arguments: python(f"-m structlearn.jobs {arguments}")
+    return lambda arguments, **variables: python(f"-m structlearn.jobs {arguments}", **variables)

@@ -14,7 +14,7 @@ from PIL import Image
 
 from structlearn import __version__, analysis
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
-from tests.compat.archive import NEXT, RELEASES, pack
+from tests.compat.archive import NEXT, PORTABLE_ARITHMETIC, RELEASES, pack
 from tests.compat.surface import SURFACE, whole_surface
 
 FINISHED = {"alrao": 2, "pruned": 2, "photos": 1, "table": 1}
@@ -84,14 +84,14 @@ def make_runs(folder):
     for name, (ranks, step) in STOPPED.items():
         command = f"train {name}.yaml --ranks {ranks} --json"
         if name in REPRODUCIBLE:
-            (folder / f"{name}.json").write_text(structlearn(folder, command))
+            (folder / f"{name}.json").write_text(structlearn(folder, command, **PORTABLE_ARITHMETIC))
             analysis.load(folder / name).epochs[["step", "valid_loss"]].to_csv(
                 folder / f"{name}-losses.csv", index=False
             )
             if name == "custom":
                 save_epochs(folder / name, "step", "samples", "network_bytes")
             shutil.rmtree(folder / name)
-        structlearn(folder, command, code=EXIT_STOPPED, STOP_AT=str(step))
+        structlearn(folder, command, code=EXIT_STOPPED, STOP_AT=str(step), **PORTABLE_ARITHMETIC)
     structlearn(folder, "predict table houses.csv --out table-predictions.csv")
     for name in ("sweep", "search", "scripted"):
         structlearn(folder, f"submit {name}.yaml --cluster debug")

@@ -13,12 +13,9 @@ import yaml
 from safetensors.torch import load_file
 
 from structlearn import analysis
-from tests.compat.archive import NEXT, RELEASES
+from tests.compat.archive import NEXT, PORTABLE_ARITHMETIC, RELEASES
 
 pytestmark = [pytest.mark.cpu("the stored results are those of a CPU"), pytest.mark.usefixtures("stored")]
-
-OTHER_ENDS = {}
-"""For a stored test loss, a list of those at which the release's own code ends on other CPUs."""
 
 
 def releases_with(*patterns):
@@ -49,10 +46,10 @@ def assert_stored_epochs(name, **tolerance):
 def resume(structlearn):
     """Start a stored run again, check that its recorded epochs stay, and return its summary."""
 
-    def run(name, options="", ranks=None):
+    def run(name, options="", ranks=None, **variables):
         ranks = ranks or read_json(f"{name}/status.json")["world_size"]
         before = analysis.load(name).epochs.seconds.tolist()  # a new start would repeat all else
-        output = structlearn(f"train {name}.yaml --ranks {ranks} --json {options}")
+        output = structlearn(f"train {name}.yaml --ranks {ranks} --json {options}", **variables)
         assert analysis.load(name).epochs.seconds.tolist()[: len(before)] == before
         summary = json.loads(output.splitlines()[-1])
         assert summary["state"] == "done"
@@ -82,10 +79,10 @@ def test_a_program_reads_the_records(name, monkeypatch, capsys):
     *("local.yaml", "scaled.yaml", "skewed.yaml", "stateful.yaml"),
 )
 def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, release, name):
-    """With auto, rounding grows. If only the end differs on another CPU, add that release's own to `OTHER_ENDS`."""
     has_auto = yaml.safe_load(Path(name, "config.yaml").read_text())["optimizer"]["name"] == "auto"
     stopped_at = read_json(f"{name}/status.json")["step"]
-    summary, expected = resume(name), read_json(f"{name}.json")
+    variables = PORTABLE_ARITHMETIC if has_auto and release.name >= "0.7" else {}
+    summary, expected = resume(name, **variables), read_json(f"{name}.json")
     if has_auto and release.name < "0.7":  # it continues under today's rule, and may cut other units
         assert summary.keys() >= expected.keys() - {"answer_epoch"}  # the last epoch has no such key
         assert (summary["steps"], summary["parameters"]) == (expected["steps"], expected["parameters"])
@@ -95,8 +92,7 @@ def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, releas
     assert summary.keys() >= expected.keys()
     assert (summary["steps"], summary["parameters"]) == (expected["steps"], expected["parameters"])
     for score in [f"test_loss_on_{each}" for each in expected.get("named_sets", [])] or ["test_loss"]:
-        ends = [expected[score], *OTHER_ENDS.get(expected[score], [])]
-        assert summary[score] in [pytest.approx(end, abs=5e-4 if has_auto else 1e-4) for end in ends]
+        assert summary[score] == pytest.approx(expected[score], abs=5e-4 if has_auto else 1e-4)
     if release.name >= "0.8":
         stored_losses = pd.read_csv(f"{name}-losses.csv", index_col="step").valid_loss
         further = stored_losses[stored_losses.index > stopped_at].iloc[: 1 if has_auto else None]
