@@ -15,8 +15,8 @@ STORED_FOLDER = "/data/example"
 PORTABLE_ARITHMETIC = {"MKL_CBWR": "COMPATIBLE", "ATEN_CPU_CAPABILITY": "avx2"}
 """With these variables, torch takes the same kernels on Intel's and AMD's CPUs.
 
-Rounding grows in a run with auto, whose test loss ends up to 2 % apart with other kernels.
-0.8.0 was stored without these variables, and ends within the bound with them.
+Rounding grows in a run with auto, whose test loss ends up to 8 % apart with other kernels.
+The releases up to 0.8.0 were stored without these variables, and end within their bounds with them.
 """
 FILES_WITH_PATHS = (
     "launch.json",

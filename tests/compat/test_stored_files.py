@@ -81,7 +81,7 @@ def test_a_program_reads_the_records(name, monkeypatch, capsys):
 def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, release, name):
     has_auto = yaml.safe_load(Path(name, "config.yaml").read_text())["optimizer"]["name"] == "auto"
     stopped_at = read_json(f"{name}/status.json")["step"]
-    variables = PORTABLE_ARITHMETIC if has_auto and release.name >= "0.7" else {}
+    variables = PORTABLE_ARITHMETIC if has_auto else {}
     summary, expected = resume(name, **variables), read_json(f"{name}.json")
     if has_auto and release.name < "0.7":  # it continues under today's rule, and may cut other units
         assert summary.keys() >= expected.keys() - {"answer_epoch"}  # the last epoch has no such key
