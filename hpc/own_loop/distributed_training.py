@@ -68,6 +68,8 @@ class DistributedTraining(Training):
     - Weights and buffers that one rank loads go to all ranks, under every exchange. After the first step, that needs a
       load that changes a trained weight, and weights that it leaves alone, or puts back before its next step, are
       merged as usual. If all ranks also load the optimizer's state dict, each keeps its own.
+    - If a rank reloads the model just before a collective call, the others take its weights at their own next call,
+      so that they do not train them further. While cuts are to come, they take them at once.
     - An optimizer's state that only some ranks have loaded before their first step is refused.
     - The state dicts of the model and the optimizer resume the training, but only :meth:`state_dict` has the messages
       and residuals that an exact continuation needs. All ranks load that of the optimizer.
@@ -291,7 +293,7 @@ class DistributedTraining(Training):
         self._loop.check_is_training("run.finish()")
         if self._loop.evaluation is not None:
             self._loop.evaluation.remove()  # the model will hold the average itself
-        self._loop.share_loaded_weights()
+        self._loop.share_loaded_weights(before_meeting=True)
         group.finish()
         with self._guard.communicating():
             if group.is_member:

@@ -10,7 +10,8 @@ A *meeting* is a call that all ranks make, each at a step of its own: an evaluat
 4. If all that remain are in the same call, the meeting takes place. Otherwise they resume.
 
 An *update* is no meeting: a rank whose weights were loaded, or which trains other parameters now, asks for one pause.
-There all ranks merge their weights, take over the change, and continue with a new exchange.
+There all ranks merge their weights, take over the change, and continue with a new exchange. Before a meeting,
+an update can wait until no rank trains, or those that are behind would change the loaded weights first.
 
 A rank that exits with an error ends the others in step 2. In an asynchronous strategy they may only be behind it, on
 their way to save and exit at the same step. So it stays, and asks for further pauses, until one has passed that step.
@@ -49,8 +50,10 @@ from structlearn.training.user_loop.identical_batches import BatchSketch, identi
 
 FINISH: Final = "finish"
 UPDATE: Final = "update"
+UPDATE_BEFORE_MEETING: Final = "update before a meeting"
 LAST_STEP: Final = "last step"
 LOAD: Final = "load"
+_UPDATES: Final = frozenset({UPDATE, UPDATE_BEFORE_MEETING})
 _CALLS_WITHOUT_RUN: Final = {LAST_STEP: "its last optimizer.step()", LOAD: "optimizer.load_state_dict()"}
 MAX_OPEN_VOTES: Final = 8
 """Steps by which a rank that trains may be ahead of the slowest one between two exchanges."""
@@ -135,6 +138,7 @@ class RankGroup:
         members: the ranks that have not left.
         comm: their communicator.
         steps: this rank's step count. In a synchronous strategy it includes the steps that it has waited.
+        pauses: the number of pauses so far, which is the same on all members.
         consensus_errors: the estimates so far, as in :attr:`Exchange.consensus_errors`.
     """
 
@@ -142,7 +146,7 @@ class RankGroup:
         self._world, self._participant, self._guard = world, participant, guard
         self._pause_every_s = deadline_s / _PAUSES_PER_DEADLINE
         self.members, self.comm = list(range(world.size)), world
-        self.steps = self._idle_steps = self._met_at = 0
+        self.steps = self.pauses = self._idle_steps = self._met_at = 0
         self.consensus_errors: list[tuple[int, float]] = []
         self.counters = ExchangeCounters()
         self._exchange: Exchange | None = None
@@ -348,9 +352,13 @@ class RankGroup:
             with self._guard.communicating():
                 self.resume()
 
-    def update(self) -> None:
-        """Wait for the next pause, in which all members call :meth:`Participant.update`."""
-        self._wait_for_members(UPDATE)
+    def update(self, *, before_meeting: bool = False) -> None:
+        """Wait for a pause in which all members call :meth:`Participant.update`.
+
+        Args:
+            before_meeting: Wait for one in which no member trains, unless this rank exits with an error.
+        """
+        self._wait_for_members(UPDATE_BEFORE_MEETING if before_meeting and not self._guard.error_status() else UPDATE)
         with self._guard.communicating():
             self.resume()
 
@@ -382,9 +390,8 @@ class RankGroup:
         self._call, self._met_at = "", self.exchange.global_step(self.steps)
         if call not in {LAST_STEP, UPDATE} and self._met_at - arrived_at > usual_steps:
             logging.getLogger("structlearn").warning(
-                "rank %d has waited in %s while the others took %d steps; all ranks must make this call",
-                self._world.rank, _describe(call), self._met_at - arrived_at,
-            )  # fmt: skip
+                "%s", _long_wait_warning(self._world.rank, call, self._met_at - arrived_at)
+            )
 
     def _idle_until_pause(self) -> None:
         """Take part in the exchange without training, until the ranks pause."""
@@ -395,7 +402,7 @@ class RankGroup:
             activity = vote.wait()
             if activity == _WAITS:
                 return
-            if self.exchange.replicated and self._call in {UPDATE, LOAD}:
+            if self.exchange.replicated and self._call in {LOAD, *_UPDATES}:
                 raise RunError(
                     f"rank {self._world.rank} has loaded a state or unfrozen parameters after {self.steps} steps, and "
                     f"another has not, but the exchange sets is_replicated; do that on all ranks, at the same step"
@@ -435,6 +442,7 @@ class RankGroup:
     def _pause(self) -> bool:
         """Do what is due in a pause. Return whether this rank's meeting takes place, or it has left."""
         exchange, self._paused = self.exchange, True
+        self.pauses += 1
         if self._is_asynchronous:
             exchange.check_pause(self.steps, requested=False)  # or the request would cause another pause
         while self._votes:
@@ -446,15 +454,16 @@ class RankGroup:
         exchange.consensus_errors.clear()
         everyone = self._hear_calls()
         calls = {rank: everyone[rank] for rank in self.members}
+        is_update = UPDATE in calls.values() or (UPDATE_BEFORE_MEETING in calls.values() and all(calls.values()))
         # After an update, or if this rank's call was postponed, it needs another pause.
-        self._announced = UPDATE not in calls.values() and everyone[self._world.rank] == self._call
+        self._announced = not is_update and everyone[self._world.rank] == self._call
         self._participant.at_pause(exchange.global_step(self.steps), set(calls.values()))
-        if UPDATE in calls.values():
+        if is_update:
             self._participant.merge_for_update(self.comm)
             self.close()
             self._participant.update(self.comm)
             self.open()
-            return self._call == UPDATE
+            return self._call in _UPDATES
         staying = {rank: call for rank, call in calls.items() if call != FINISH}
         if staying and staying != calls:
             self._continue_with(list(staying))
@@ -496,6 +505,18 @@ class RankGroup:
         self.members = members
         if self.is_member:
             self.comm = self._world.subgroup(members)
+
+
+def _long_wait_warning(rank: int, call: str, steps: int) -> str:
+    if call == UPDATE_BEFORE_MEETING:
+        return (
+            f"the model that rank {rank} has loaded replaces the {steps} steps that the others took while it waited; "
+            f"all ranks must make the call that follows that load, at about the same step"
+        )
+    return (
+        f"rank {rank} has waited in {_describe(call)} while the others took {steps} steps; "
+        f"all ranks must make this call"
+    )
 
 
 def _describe(call: str) -> str:

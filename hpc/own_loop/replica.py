@@ -87,6 +87,8 @@ class Replica(UserLoop):
         self._has_loaded_weights = self.has_loaded_optimizer = self._keeps_own_weights = False
         self._load_count = 0
         """The calls of the model's `load_state_dict` since the last update."""
+        self._asked_at_pause = 0
+        """The group's number of pauses when this rank last asked for an update."""
         self._unfrozen: list[str] = []
         """Names of the parameters that this rank waits to train."""
         self._loaded: list[Tensor] = []
@@ -132,7 +134,7 @@ class Replica(UserLoop):
             if self.group is not None and not self.core.holds_result:  # otherwise they have met already
                 stack.enter_context(self.training_weights(detaches=False))  # a rank that waits exchanges them
                 if call != LOAD:  # the weights may belong to that state, so they are shared after it
-                    self.share_loaded_weights()
+                    self.share_loaded_weights(before_meeting=True)
                 loaded = self._copy_loaded_weights()
                 stack.enter_context(self.group.meeting(call))
                 self._restore_weights(loaded)  # the wait may have mixed them
@@ -256,10 +258,16 @@ class Replica(UserLoop):
             self._has_loaded_weights, self._load_count = False, 0  # as after the evaluation of an average
         super()._after_load(is_new)
 
-    def share_loaded_weights(self) -> None:
-        """Give any loaded weights to all ranks, and restart the exchange from them."""
+    def share_loaded_weights(self, *, before_meeting: bool = False) -> None:
+        """Give any loaded weights to all ranks, and restart the exchange from them.
+
+        Args:
+            before_meeting: If they replace the model in mid-training, let the other ranks take their steps up to it
+                first. Weights that a coming cut could make unfit go to them at once.
+        """
         if self._has_loaded_weights:
-            self._ask_for_update()
+            waits = before_meeting and self.loads.has_replaced_model and self.next_pause() is None
+            self._ask_for_update(before_meeting=waits)
         self._earlier = None
 
     def _update_parameters(self, unfrozen: Sequence[str]) -> None:
@@ -272,13 +280,13 @@ class Replica(UserLoop):
                 parameter.requires_grad_(False)  # until the pause, all ranks must agree on what is a constant
         self._ask_for_update()
 
-    def _ask_for_update(self) -> None:
+    def _ask_for_update(self, *, before_meeting: bool = False) -> None:
         assert self.group is not None
         self._loaded = loaded = self._copy_loaded_weights()
-        self._has_loaded_weights = False
+        self._has_loaded_weights, self._asked_at_pause = False, self.group.pauses
         if loaded and self._earlier is not None and not self.has_loaded_optimizer:
             self._earlier.restore()  # during the wait, a compressed exchange would spread the change over all weights
-        self.group.update()
+        self.group.update(before_meeting=before_meeting)
         self._earlier = None
         if self._keeps_own_weights:  # only now, since an exchange starts from equal weights
             self._restore_weights(loaded)
@@ -306,15 +314,16 @@ class Replica(UserLoop):
     def update(self, comm: Communicator) -> None:
         """Train the parameters that any rank has unfrozen, from the weights that one has loaded. Collective."""
         parameters = dict(self.model.named_parameters())
-        changes = comm.all_gather([self._unfrozen, bool(self._loaded), self._load_count], "hear what has changed")
+        precedence = [self._load_count, self._asked_at_pause]
+        changes = comm.all_gather([self._unfrozen, bool(self._loaded), precedence], "hear what has changed")
         names = {name for unfrozen, _, _ in changes for name in unfrozen}
         for name in names:
             parameters[name].requires_grad_()
         super()._update_parameters([name for name in parameters if name in names])
-        counts = {rank: count for rank, (_, has_loaded, count) in enumerate(changes) if has_loaded}
-        if counts:
-            # All ranks may have loaded a backbone, and then one of them a checkpoint.
-            root = max(counts, key=counts.__getitem__)
+        loaders = {rank: precedence for rank, (_, has_loaded, precedence) in enumerate(changes) if has_loaded}
+        if loaders:
+            # All ranks may have loaded a backbone, and then one of them a checkpoint. Otherwise the latest load wins.
+            root = max(loaders, key=loaders.__getitem__)
             self._take_loaded_weights(comm, root)
             are_initial = not comm.all_gather(self.loads.has_stepped, "hear the loaded weights")[root]
             if are_initial and comm.rank != root and not self._keeps_own_weights:
@@ -324,7 +333,7 @@ class Replica(UserLoop):
     def _take_loaded_weights(self, comm: Communicator, root: int) -> None:
         """Give all ranks the buffers of one, and the parameters that its loads have changed. Collective."""
         own = None if self._earlier is None or self.has_loaded_optimizer else self._earlier.unchanged
-        unchanged = comm.all_gather(own, "hear the loaded weights")[root]
+        unchanged, is_whole = comm.all_gather([own, self.loads.has_replaced_model], "hear the loaded weights")[root]
         names = set(unchanged or ())
         merged = {each: each.detach().clone() for name, each in self.model.named_parameters() if name in names}
         self._restore_weights(self._loaded)
@@ -333,10 +342,15 @@ class Replica(UserLoop):
             if not parameter.equal(value):
                 parameter.copy_(value)
         average = self.core.average
-        if unchanged is not None and average is not None and average.in_optimizer:
+        if unchanged is None or average is None:
+            return
+        if average.in_optimizer:
             for name, lead in average.leads().items():
                 if name not in names:  # the merged average belongs to the weights that are replaced
                     lead.zero_()
+        else:
+            changed = [name for name, _ in self.model.named_parameters() if name not in names]
+            average.after_load(changed, is_whole=is_whole)
 
     def _adopt_weights_of_other_rank(self) -> None:
         """Let the rates and averages follow the initial weights that another rank has loaded."""

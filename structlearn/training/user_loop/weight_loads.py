@@ -54,6 +54,7 @@ class WeightLoads(ModelHooks):
 
     Attributes:
         has_stepped: Whether the training has taken a step, in this process or before it was resumed.
+        has_replaced_model: Whether a load since the last step has changed most of the trained weights.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class WeightLoads(ModelHooks):
     ) -> None:
         super().__init__(model)
         self._hooks, self._before, self._after = hooks, before, after
-        self.has_stepped = False
+        self.has_stepped = self.has_replaced_model = False
         self._outermost: nn.Module | None = None
         self._earlier: dict[Tensor, Tensor] = {}
         """Copies of the parameters that are being loaded."""
@@ -90,6 +91,7 @@ class WeightLoads(ModelHooks):
     def before_step(self) -> None:
         """Note that the training has moved on from any state that was loaded."""
         self.has_stepped, self._resumed, self._outermost = True, None, None
+        self.has_replaced_model = False
 
     # --- resuming --------------------------------------------------------------------------------------
 
@@ -219,6 +221,7 @@ class WeightLoads(ModelHooks):
         }
         sizes = [sum(parameters[name].numel() for name in trained.intersection(names)) for names in (loaded, unchanged)]
         is_whole = sizes[0] > sizes[1]
+        self.has_replaced_model |= is_whole
         if is_whole:  # a new average begins, in which the rest of the model keeps what it has learned
             for name in leads.keys() & set(unchanged):
                 parameters[name].sub_(leads[name])

@@ -9,7 +9,7 @@ from itertools import product
 import pytest
 import torch
 from one_line_bodies import script, train
-from own_loop_bodies import DEVICE, RANK, WORLD, accuracy, batch, is_same_on_all_ranks, network
+from own_loop_bodies import DEVICE, RANK, WORLD, Messages, accuracy, batch, is_same_on_all_ranks, network
 from ring_gossip import RingGossip
 from top_k import TopK
 from torch import nn
@@ -116,6 +116,46 @@ def body_a_best_model_that_rank_0_reloads_is_the_result():
                 model.load_state_dict(best.state_dict())
             optimizer.close()
         torch.testing.assert_close(model[0].weight, best[0].weight, msg=str(exchange))
+
+
+def body_ranks_that_are_behind_do_not_train_the_reloaded_model():
+    best = masked_network(7)
+    steps = range(6 + 12 * RANK)
+    for entry, exchange in product(("prepare", "line"), exchanges()[:-1]):
+        with training(entry, exchange, lr=0.05) as (model, optimizer):
+            train(model, optimizer, steps)
+            if RANK == 0:
+                model.load_state_dict(best.state_dict())
+        torch.testing.assert_close(model.state_dict(), best.state_dict(), msg=f"{entry}, {exchange}")
+    for exchange, method in product(exchanges()[:3], (m.auto(), m.ema(), m.swa(start=0.1, steps=20))):
+        run = structlearn.prepare(masked_network(RANK), method, exchange, batches=[batch(0), batch(1)])
+        optimizer = run.optimizer() if method.key == "optimizer" else run.optimizer(torch.optim.SGD, lr=0.2)
+        train(run.model, optimizer, steps)
+        if RANK == 0:
+            run.model.load_state_dict(best.state_dict())
+        with run.consensus():
+            torch.testing.assert_close(run.model[0].weight, best[0].weight, msg=f"{exchange}, {method}")
+        train(run.model, optimizer, range(40))
+        run.finish()
+        assert is_same_on_all_ranks(run.model)
+        assert accuracy(run.model) > 0.7, (exchange, accuracy(run.model))
+
+
+def body_of_two_loads_before_a_call_the_later_one_counts():
+    for exchange in (exchanges()[0], exchanges()[3]):
+        with training("prepare", exchange, lr=0.05) as (model, optimizer):
+            train(model, optimizer, range(6 + 12 * RANK))
+            model.load_state_dict(masked_network(7 + RANK).state_dict())
+        torch.testing.assert_close(model.state_dict(), masked_network(8).state_dict(), msg=str(exchange))
+
+
+def body_a_load_that_replaces_many_steps_warns():
+    for steps, warnings in ((20, 0), (130, 1)):
+        with Messages() as seen, training("prepare", exchanges()[3], lr=0.05) as (model, optimizer):
+            train(model, optimizer, range(steps if RANK else 6))
+            if RANK == 0:
+                model.load_state_dict(masked_network(7).state_dict())
+        assert sum("replaces" in text for text in seen) == (0 if RANK else warnings), seen
 
 
 def body_rates_and_averages_follow_what_rank_0_loads():
