@@ -11,7 +11,7 @@ A *meeting* is a call that all ranks make, each at a step of its own: an evaluat
 
 An *update* is no meeting: a rank whose weights were loaded, or which trains other parameters now, asks for one pause.
 There all ranks merge their weights, take over the change, and continue with a new exchange. Before a meeting,
-an update can wait until no rank trains, or those that are behind would change the loaded weights first.
+an update can wait until no rank trains. Otherwise those that are behind would train the loaded weights further.
 
 A rank that exits with an error ends the others in step 2. In an asynchronous strategy they may only be behind it, on
 their way to save and exit at the same step. So it stays, and asks for further pauses, until one has passed that step.
