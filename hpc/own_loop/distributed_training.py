@@ -69,7 +69,7 @@ class DistributedTraining(Training):
       load that changes a trained weight, and weights that it leaves alone, or puts back before its next step, are
       merged as usual. If all ranks also load the optimizer's state dict, each keeps its own.
     - If a rank reloads the model just before a collective call, the others take its weights at their own next call,
-      so that they do not train them further. While cuts are to come, they take them at once.
+      so that they do not train them further. While a cut is planned for a later step, they take them at once.
     - An optimizer's state that only some ranks have loaded before their first step is refused.
     - The state dicts of the model and the optimizer resume the training, but only :meth:`state_dict` has the messages
       and residuals that an exact continuation needs. All ranks load that of the optimizer.

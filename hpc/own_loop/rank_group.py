@@ -11,7 +11,8 @@ A *meeting* is a call that all ranks make, each at a step of its own: an evaluat
 
 An *update* is no meeting: a rank whose weights were loaded, or which trains other parameters now, asks for one pause.
 There all ranks merge their weights, take over the change, and continue with a new exchange. Before a meeting,
-an update can wait until no rank trains. Otherwise those that are behind would train the loaded weights further.
+an update can wait until no rank trains, also through the updates of others. Otherwise those that are behind would
+train the loaded weights further.
 
 A rank that exits with an error ends the others in step 2. In an asynchronous strategy they may only be behind it, on
 their way to save and exit at the same step. So it stays, and asks for further pauses, until one has passed that step.
@@ -120,8 +121,8 @@ class Participant(Protocol):
         """Do as :meth:`merge` before an update, unless the ranks have loaded states of their own. Collective."""
         ...
 
-    def update(self, comm: Communicator) -> None:
-        """Make the changes for which any of these ranks has asked, between two exchanges. Collective."""
+    def update(self, comm: Communicator, *, postpones_own: bool) -> None:
+        """Make the changes for which these ranks have asked and that are due, between two exchanges. Collective."""
         ...
 
 
@@ -146,7 +147,7 @@ class RankGroup:
         self._world, self._participant, self._guard = world, participant, guard
         self._pause_every_s = deadline_s / _PAUSES_PER_DEADLINE
         self.members, self.comm = list(range(world.size)), world
-        self.steps = self.pauses = self._idle_steps = self._met_at = 0
+        self.steps = self.pauses = self._idle_steps = self._met_at = self._paused_at = 0
         self.consensus_errors: list[tuple[int, float]] = []
         self.counters = ExchangeCounters()
         self._exchange: Exchange | None = None
@@ -387,7 +388,7 @@ class RankGroup:
                 self.resume()
         if call == FINISH:
             return
-        self._call, self._met_at = "", self.exchange.global_step(self.steps)
+        self._call, self._met_at = "", self._paused_at
         if call not in {LAST_STEP, UPDATE} and self._met_at - arrived_at > usual_steps:
             logging.getLogger("structlearn").warning(
                 "%s", _long_wait_warning(self._world.rank, call, self._met_at - arrived_at)
@@ -454,16 +455,19 @@ class RankGroup:
         exchange.consensus_errors.clear()
         everyone = self._hear_calls()
         calls = {rank: everyone[rank] for rank in self.members}
-        is_update = UPDATE in calls.values() or (UPDATE_BEFORE_MEETING in calls.values() and all(calls.values()))
+        does_any_train = any(call in {"", UPDATE} for call in calls.values())
+        due_update = UPDATE if does_any_train else UPDATE_BEFORE_MEETING
+        is_update = due_update in calls.values()
         # After an update, or if this rank's call was postponed, it needs another pause.
         self._announced = not is_update and everyone[self._world.rank] == self._call
-        self._participant.at_pause(exchange.global_step(self.steps), set(calls.values()))
+        self._paused_at = exchange.global_step(self.steps)
+        self._participant.at_pause(self._paused_at, set(calls.values()))
         if is_update:
             self._participant.merge_for_update(self.comm)
             self.close()
-            self._participant.update(self.comm)
+            self._participant.update(self.comm, postpones_own=does_any_train and self._call == UPDATE_BEFORE_MEETING)
             self.open()
-            return self._call in _UPDATES
+            return self._call == due_update
         staying = {rank: call for rank, call in calls.items() if call != FINISH}
         if staying and staying != calls:
             self._continue_with(list(staying))
@@ -484,7 +488,7 @@ class RankGroup:
         for call, steps, waits in reports:
             is_postponed = waits and training_steps and max(training_steps) <= steps
             calls.append("" if is_postponed else call)
-        if calls[self._world.rank] == FINISH and set(calls) != {FINISH}:
+        if calls[self._world.rank] == FINISH and not set(calls) <= {FINISH, UPDATE_BEFORE_MEETING}:
             self._guard.before_leaving_others()  # before this rank's weights are merged into theirs
         return calls
 

@@ -311,11 +311,15 @@ class Replica(UserLoop):
             self.merge()
 
     @torch.no_grad()
-    def update(self, comm: Communicator) -> None:
-        """Train the parameters that any rank has unfrozen, from the weights that one has loaded. Collective."""
+    def update(self, comm: Communicator, *, postpones_own: bool) -> None:
+        """Train the parameters that any rank has unfrozen, from the weights that one has loaded. Collective.
+
+        With `postpones_own`, the weights that this rank has loaded are kept for a later update.
+        """
         parameters = dict(self.model.named_parameters())
         precedence = [self._load_count, self._asked_at_pause]
-        changes = comm.all_gather([self._unfrozen, bool(self._loaded), precedence], "hear what has changed")
+        gives_weights = bool(self._loaded) and not postpones_own
+        changes = comm.all_gather([self._unfrozen, gives_weights, precedence], "hear what has changed")
         names = {name for unfrozen, _, _ in changes for name in unfrozen}
         for name in names:
             parameters[name].requires_grad_()
@@ -328,7 +332,9 @@ class Replica(UserLoop):
             are_initial = not comm.all_gather(self.loads.has_stepped, "hear the loaded weights")[root]
             if are_initial and comm.rank != root and not self._keeps_own_weights:
                 self._adopt_weights_of_other_rank()
-        self._unfrozen, self._loaded, self._load_count = [], [], 0
+        self._unfrozen, self._load_count = [], 0
+        if not postpones_own:
+            self._loaded = []
 
     def _take_loaded_weights(self, comm: Communicator, root: int) -> None:
         """Give all ranks the buffers of one, and the parameters that its loads have changed. Collective."""
@@ -342,7 +348,8 @@ class Replica(UserLoop):
             if not parameter.equal(value):
                 parameter.copy_(value)
         average = self.core.average
-        if unchanged is None or average is None:
+        is_new_in_mid_training = unchanged is not None or (is_whole and not self._keeps_own_weights)
+        if not is_new_in_mid_training or average is None:
             return
         if average.in_optimizer:
             for name, lead in average.leads().items():

@@ -17,6 +17,8 @@ CUSTOM_EXCHANGES = Path(__file__).parents[2] / "examples" / "methods"
         "body_a_best_model_that_rank_0_reloads_is_the_result",
         "body_ranks_that_are_behind_do_not_train_the_reloaded_model",
         "body_of_two_loads_before_a_call_the_later_one_counts",
+        "body_a_reloaded_model_outlasts_the_changes_of_a_rank_that_is_behind",
+        "body_a_model_that_is_reloaded_right_after_a_resume_is_the_result",
         "body_a_load_that_replaces_many_steps_warns",
         "body_rates_and_averages_follow_what_rank_0_loads",
         "body_ranks_that_resume_keep_their_own_states",

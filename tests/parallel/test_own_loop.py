@@ -141,6 +141,12 @@ def test_ranks_that_all_exit_with_an_error_can_save_first(ranks):
     assert "ends all ranks" not in done.stderr
 
 
+@pytest.mark.slow
+def test_an_exit_with_an_error_spares_a_rank_that_only_reloads_its_model(ranks):
+    done = ranks(2, str(FAILURES), "local_sgd", "exits at the end", env=REAL_INTERPRETER)
+    assert (done.returncode, done.stdout) == (3, "rank 0 has finished\n"), done.stderr
+
+
 def test_a_rank_that_ends_before_its_steps_says_so(ranks):
     done = ranks(2, str(LINE_ENDS), "local_sgd", "ends early")
     assert (done.returncode, done.stdout) == (0, "ended\n" * 2), done.stderr

@@ -54,7 +54,7 @@ class WeightLoads(ModelHooks):
 
     Attributes:
         has_stepped: Whether the training has taken a step, in this process or before it was resumed.
-        has_replaced_model: Whether a load since the last step has changed most of the trained weights.
+        has_replaced_model: Whether a load since the last step or resume has changed most of the trained weights.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class WeightLoads(ModelHooks):
             values: Its :meth:`training_values`. None: the weights are complete, and any that follow are new.
             expected: Its fingerprint. Without one, all weights that are loaded before the next step belong to it.
         """
-        self._resumed, self._expected = values, expected
+        self._resumed, self._expected, self.has_replaced_model = values, expected, False
         self._continue_resuming(self._model)
         if self._resumed is not None:  # they may be the model's own tensors, which the coming load overwrites
             self._resumed = {name: None if value is None else value.clone() for name, value in self._resumed.items()}

@@ -149,13 +149,62 @@ def body_of_two_loads_before_a_call_the_later_one_counts():
         torch.testing.assert_close(model.state_dict(), masked_network(8).state_dict(), msg=str(exchange))
 
 
+def body_a_reloaded_model_outlasts_the_changes_of_a_rank_that_is_behind():
+    def reset_head(model):
+        model[-1].load_state_dict(network(3)[-1].state_dict())
+
+    def unfreeze(model):
+        model[0].bias.requires_grad_()
+
+    best = masked_network(7)
+    for exchange, change in product(exchanges()[:4], (reset_head, unfreeze)):
+        model = masked_network(RANK)
+        model[0].bias.requires_grad_(False)
+        run = structlearn.prepare(model, exchange)
+        optimizer = run.optimizer(torch.optim.SGD, lr=0.05)
+        train(run.model, optimizer, range(6))
+        if RANK == 0:
+            run.model.load_state_dict(best.state_dict())
+        else:
+            for _ in range(3):
+                train(run.model, optimizer, range(6))
+                change(run.model)
+            train(run.model, optimizer, range(6))
+        run.finish()
+        torch.testing.assert_close(run.model.state_dict(), best.state_dict(), msg=f"{exchange}, {change.__name__}")
+
+
+def body_a_model_that_is_reloaded_right_after_a_resume_is_the_result():
+    def begin(exchange, method):
+        run = structlearn.prepare(network(), method, exchange, batches=[batch(0), batch(1)])
+        return run, run.optimizer() if method.key == "optimizer" else run.optimizer(torch.optim.SGD, lr=0.2)
+
+    best = network(7)
+    for exchange, method in product(exchanges()[:2], (m.auto(), m.ema(), m.swa(start=0.1, steps=20))):
+        run, optimizer = begin(exchange, method)
+        train(run.model, optimizer, range(20))
+        saved = copy.deepcopy([run.model.state_dict(), optimizer.state_dict()])
+        run.finish()
+        run, optimizer = begin(exchange, method)
+        run.model.load_state_dict(saved[0])
+        optimizer.load_state_dict(saved[1])
+        if RANK == 0:
+            run.model.load_state_dict(best.state_dict())
+        run.finish()
+        torch.testing.assert_close(run.model[0].weight, best[0].weight, msg=f"{exchange}, {method}")
+
+
 def body_a_load_that_replaces_many_steps_warns():
-    for steps, warnings in ((20, 0), (130, 1)):
-        with Messages() as seen, training("prepare", exchanges()[3], lr=0.05) as (model, optimizer):
-            train(model, optimizer, range(steps if RANK else 6))
+    plain, gossip = exchanges()[3:5]
+    # Gossip counts the ranks' mean number of steps.
+    for exchange, steps, warnings in ((plain, 20, 0), (plain, 130, 1), (gossip, 20, 0), (gossip, 600, 1)):
+        with Messages() as seen, training("prepare", exchange, lr=0.05) as (model, optimizer):
+            train(model, optimizer, range(6))
             if RANK == 0:
                 model.load_state_dict(masked_network(7).state_dict())
-        assert sum("replaces" in text for text in seen) == (0 if RANK else warnings), seen
+            else:
+                train(model, optimizer, range(steps))
+        assert sum("replaces" in text for text in seen) == (0 if RANK else warnings), (exchange, steps, seen)
 
 
 def body_rates_and_averages_follow_what_rank_0_loads():

@@ -34,5 +34,9 @@ for step in range(200):
     run.loss(run.model(torch.randn(4, 2)), torch.arange(4) % 2).backward()
     optimizer.step()
     optimizer.zero_grad()
+if mistake == "exits at the end":
+    if run.rank == 1:
+        sys.exit(3)
+    run.model.load_state_dict(nn.Linear(2, 2).state_dict())
 run.finish()
 print(f"rank {run.rank} has finished\n", end="")
