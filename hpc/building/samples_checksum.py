@@ -29,7 +29,7 @@ _READ_TARGETS: Final = 256
 def samples_checksum(config: Config, dataset: DataSet) -> str:
     """Return the attribute `samples_checksum`; nothing if the run has no hashes of its inputs."""
     if not isinstance(config.data, CustomData):
-        return f"files:{dataset.content}" if dataset.content else ""
+        return f"files:{dataset.source_content}" if dataset.source_content else ""
     with suppress(RunError):  # a resumed run can do without a damaged file
         if history := load_history(Path(config.run_dir)):
             return f"inputs:{keys_checksum(history.keys[: history.count] + _hash_targets(dataset, history.count))}"

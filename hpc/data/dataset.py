@@ -247,6 +247,7 @@ class DataSet:
         scaler: standardizes regression targets in batches (here they are in their original units); None: they are not
             standardized.
         content: checksum of the files' content, for samples whose fingerprint covers only their names; else empty.
+        source_content: the same of all files before the split, so that it does not depend on the seed.
         split: the origin of each part; None if the parts were not split from a ``RawDataset``.
         example_batch: if batches are trees that reach the task as they are, one of two training samples, on the host.
         preprocessing: turns images into inputs of `input_shape`, if that takes more than `mean` and `std`.
@@ -279,6 +280,7 @@ class DataSet:
     scaler: TargetScaler | None = None
     content: str = ""
     split: Split | None = None
+    source_content: str = field(default="", kw_only=True)
     example_batch: Batch | None = None
     preprocessing: ImagePreprocessing | None = None
     chosen: Mapping[str, Any] = field(default_factory=dict)

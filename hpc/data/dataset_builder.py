@@ -264,7 +264,7 @@ def _pair_dataset(
 ) -> DataSet:
     """Return the dataset of samples whose batches are inputs of one shape, and their targets."""
     scaler: TargetScaler | None = None
-    content = ""
+    content = source_content = ""
     (train, valid, test), split, split_notes = partition
     details, notes, conversions = source.details, source.notes, Conversions.from_metadata(source.details)
     if source.finish is not None:
@@ -279,7 +279,8 @@ def _pair_dataset(
         measured = mean, std = image_dataset.image_mean_std(train, config)
         kind = "float32"
         scales = True
-        content = image_dataset.content_checksum(train, valid, test)
+        assert isinstance(train, image_dataset.ImageSamples)
+        content, source_content = image_dataset.content_checksum(train, valid, test), train.source_checksum()
     else:
         is_regression = source.task == "regression" and conversions.targets
         standardize = is_regression and getattr(config, "standardize_targets", False)
@@ -316,7 +317,7 @@ def _pair_dataset(
     outputs = len(source.labels)
     return DataSet(
         config.name, source.task, train, valid, test, shape, outputs, mean, std, source.labels, kind, notes,
-        details, scaler, content, split,
+        details, scaler, content, split, source_content=source_content,
     )  # fmt: skip
 
 

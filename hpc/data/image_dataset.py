@@ -126,6 +126,10 @@ class ImageSamples(LazySamples):
         """Return a key for each image, (N,), which depends on its file's content alone."""
         return self._keys()[self.indices]
 
+    def source_checksum(self) -> str:
+        """Return a checksum of the content of all images of the source, whichever of them the seed has selected."""
+        return keys_checksum(self._keys())
+
     def read_evenly_spaced(self, most: int) -> Tensor:
         """Read up to `most` evenly spaced images without augmentation: (n, 3, size, size), from 0 to 255."""
         indices = self.indices[np.linspace(0, len(self) - 1, min(most, len(self))).astype(np.int64)]

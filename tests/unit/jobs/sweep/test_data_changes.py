@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from PIL import Image
 
 from structlearn import analysis
 from structlearn.analysis.paper.comparison import load_comparison
@@ -159,6 +160,30 @@ def test_samples_that_change_without_a_file_are_not_averaged(function, options, 
         monkeypatch.setenv("DATA_VERSION", version)
         submit(values, seeds)
     with pytest.raises(OptionError, match="samples changed"):
+        averaged_seeds()
+
+
+def draw_images(version):
+    generator = np.random.default_rng(version)
+    for label, number in np.ndindex(2, 20):
+        Path(f"images/{label}").mkdir(parents=True, exist_ok=True)
+        Image.fromarray(generator.integers(0, 256, (8, 8, 3), np.uint8)).save(f"images/{label}/{number}.png")
+
+
+@pytest.mark.parametrize("options", [{}, {"train_size": 12}], ids=["whole", "subset"])
+def test_images_that_each_seed_splits_differently_are_one_version(options):
+    values = TRAINING | {"data": {"name": "images", "root": "images", "size": 8, "batch_size": 4, **options}}
+    draw_images(0)
+    submit(values, 2)
+    assert averaged_seeds() == [2]
+
+
+def test_replaced_images_are_not_averaged(monkeypatch):
+    run_once, versions = backends.run_once, iter(range(2))
+    monkeypatch.setattr(backends, "run_once", lambda *given: (draw_images(next(versions)), run_once(*given))[1])
+    draw_images(0)
+    submit(TRAINING | {"data": {"name": "images", "root": "images", "size": 8, "batch_size": 4}}, 2)
+    with pytest.raises(OptionError, match="changed between the runs"):
         averaged_seeds()
 
 
