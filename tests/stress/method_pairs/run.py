@@ -54,8 +54,8 @@ OPTIONS: Final[dict[str, list[dict[str, Any]]]] = {
     "l1_penalty": [{"share": 1.0}, {"strength": 1e-4}, {"strength": 1e-5}],
     "group_lasso_penalty": [{"share": 1.0}, {"strength": 1e-4}, {"strength": 1e-5}],
     "bn_lasso_penalty": [{"share": 1.0}],
-    "scala": [{}, {"scaling": "uniform"}],
-    "scalp": [{"scaling": "uniform", "strength": strength} for strength in (0.02, 0.01, 0.007, 0.005)],
+    "scala": [{"init_std": 1}, {"init_std": 1, "scaling": "uniform"}],
+    "scalp": [{"init_std": 1, "scaling": "uniform", "strength": strength} for strength in (0.02, 0.01, 0.007, 0.005)],
     "bn_lasso": [{"strength": strength} for strength in (0.05, 0.03, 0.02)],
     "norm": [
         {"penalty": "reversed_group_lasso", "strength": 0.001, "threshold": threshold} for threshold in (0.3, 0.2, 0.1)
@@ -64,7 +64,7 @@ OPTIONS: Final[dict[str, list[dict[str, Any]]]] = {
 }
 """Options of each method. The first whose validation accuracy is within a point of the best is taken, for all runs.
 
-Alrao is as published, without clipping, and a penalty is first tried at the full strength of its prior. For methods
+Alrao, ScaLa and ScaLP are as published, and a penalty is first tried at the full strength of its prior. For methods
 that prune, the options that remove most are first: 744 steps are few for these.
 """
 DEFAULTS: Final[dict[str, dict[str, Any]]] = {name: {} for name in (*OPTIONS, "targeted_dropout", "norm_noise")} | {
