@@ -1,7 +1,8 @@
 """A checksum of all of a run's samples, by which tables find a change of the data that no file's checksum shows.
 
 Of a large Dataset, it covers only a few inputs, and the classes or some targets. The seed may draw a function's
-samples, so tables take these for changed only once two seeds have had the same ones.
+samples, so tables take these for changed only once two seeds have had the same ones. Whatever the seed may choose among
+few outcomes must therefore stay out of the checksum, or two seeds would agree by chance.
 """
 
 from contextlib import suppress
@@ -14,9 +15,10 @@ import torch
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data import DataSet
-from structlearn.hpc.data.dataset import TensorSamples
+from structlearn.hpc.data.dataset import Samples, TensorSamples
 from structlearn.hpc.data.reading.lazy_rows import row_blocks
 from structlearn.hpc.data.sample_hashing import Keys, hash_rows
+from structlearn.hpc.data.sample_history import SampleRole
 from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced_indices
 from structlearn.hpc.images.content_hash import keys_checksum
 from structlearn.hpc.methods.pretrained.data_inheritance import load_history
@@ -27,19 +29,30 @@ _READ_TARGETS: Final = 256
 
 
 def samples_checksum(config: Config, dataset: DataSet) -> str:
-    """Return the attribute `samples_checksum`; nothing if the run has no hashes of its inputs."""
+    """Return the attribute `samples_checksum`; nothing if the run has no hashes of all its samples."""
     if not isinstance(config.data, CustomData):
         return f"files:{dataset.source_content}" if dataset.source_content else ""
+    if dataset.train.is_stream:  # only its first samples are known, and the seed may shuffle its shards
+        return ""
     with suppress(RunError):  # a resumed run can do without a damaged file
-        if history := load_history(Path(config.run_dir)):
-            return f"inputs:{keys_checksum(history.keys[: history.count] + _hash_targets(dataset, history.count))}"
+        history = load_history(Path(config.run_dir))
+        if history and (history.roles[: history.count] != SampleRole.UNUSED).all():
+            keys = _hash_targets(dataset, history.count)
+            if not _has_keys_of_one_draw(dataset.train):
+                keys += history.keys[: history.count]
+            return f"inputs:{keys_checksum(keys)}"
     return ""
+
+
+def _has_keys_of_one_draw(part: Samples) -> bool:
+    """Return whether the keys of a large Dataset depend on how the seed has augmented its first sample."""
+    return isinstance(part, TreeSamples) and part.index_keys() is not None and part.draws_at_random()
 
 
 def _hash_targets(dataset: DataSet, count: int) -> Keys:
     """Return a hash of the target of each sample that the run uses, in the order before the split; otherwise 0."""
     keys = np.zeros(count, np.uint64)
-    if dataset.split is None or dataset.train.is_stream:
+    if dataset.split is None:
         return keys
     for part, positions in zip(dataset.parts().values(), dataset.split.indices, strict=True):
         index = np.asarray(positions, np.int64)

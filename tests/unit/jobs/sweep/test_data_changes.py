@@ -56,6 +56,30 @@ def measured(form):
 
 def drawn():
     return labelled(np.random.rand(60, 2))
+
+def flipped():
+    import torch
+
+    class Flipped(torch.utils.data.Dataset):
+        def __len__(self):
+            return 20_001
+
+        def __getitem__(self, index):
+            inputs = torch.tensor([index / 20_000, -1.0])
+            return {"x": inputs.flip(0) if torch.rand(()) < 0.5 else inputs, "labels": index % 2}
+
+    return Flipped()
+
+def sharded():
+    import random, torch
+
+    class Shards(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            for shard in random.sample(range(2), 2):
+                yield from zip(*labelled(np.random.default_rng(shard).random((300, 2))))
+
+    valid, test = (list(zip(*labelled(np.random.default_rng(seed).random((20, 2))))) for seed in (8, 9))
+    return {"train": Shards(), "valid": valid, "test": test}
 """
 SCRIPT = """
 import sys, structlearn
@@ -192,6 +216,14 @@ def test_folds_that_the_seeds_take_in_turn_are_one_version(monkeypatch):
         monkeypatch.setenv("DATA_VERSION", str(seed % 2))
         submit(TRAINING | {"data": {"name": "own_data:unseen"}}, seed + 1)
     assert averaged_seeds() == [3]
+
+
+@pytest.mark.parametrize("function", ["flipped", "sharded"])
+def test_a_draw_with_few_outcomes_gives_no_seed_a_version_of_its_own(function):
+    data = {"name": f"own_data:{function}", "batch_size": 100}
+    submit({"data": data, "steps": 2, "model": TRAINING["model"], "optimizer": TRAINING["optimizer"]}, 3)
+    assert averaged_seeds() == [3]
+    assert analysis.load("runs").sources["samples_checksum"].nunique() == 1
 
 
 def test_samples_that_the_seed_draws_are_one_version():
