@@ -1,8 +1,8 @@
 """A checksum of all of a run's samples, by which tables find a change of the data that no file's checksum shows.
 
-Of a large Dataset, it covers only a few inputs, and the classes or some targets. The seed may draw a function's
-samples, so tables take these for changed only once two seeds have had the same ones. Whatever the seed may choose among
-few outcomes must therefore stay out of the checksum, or two seeds would agree by chance.
+Of a large Dataset, it covers only the classes or some targets, and the first input if the samples are plain pairs.
+The seed may draw a function's samples, so tables take these for changed only once two seeds have had the same ones.
+Whatever the seed may choose among few outcomes must therefore stay out, or two seeds would agree by chance.
 """
 
 from contextlib import suppress
@@ -19,6 +19,7 @@ from structlearn.hpc.data.dataset import Samples, TensorSamples
 from structlearn.hpc.data.reading.lazy_rows import row_blocks
 from structlearn.hpc.data.sample_hashing import Keys, hash_rows
 from structlearn.hpc.data.sample_history import SampleRole
+from structlearn.hpc.data.stratified_sampling import Split
 from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced_indices
 from structlearn.hpc.images.content_hash import keys_checksum
 from structlearn.hpc.methods.pretrained.data_inheritance import load_history
@@ -32,29 +33,30 @@ def samples_checksum(config: Config, dataset: DataSet) -> str:
     """Return the attribute `samples_checksum`; nothing if the run has no hashes of all its samples."""
     if not isinstance(config.data, CustomData):
         return f"files:{dataset.source_content}" if dataset.source_content else ""
-    if dataset.train.is_stream:  # only its first samples are known, and the seed may shuffle its shards
+    # Of a stream, only the first samples are known, and the seed may shuffle its shards.
+    if dataset.split is None or dataset.train.is_stream:
         return ""
     with suppress(RunError):  # a resumed run can do without a damaged file
         history = load_history(Path(config.run_dir))
-        if history and (history.roles[: history.count] != SampleRole.UNUSED).all():
-            keys = _hash_targets(dataset, history.count)
+        count = dataset.split.samples  # if it has changed, the resume is refused later
+        if history and history.count == count and (history.roles[:count] != SampleRole.UNUSED).all():
+            keys = _hash_targets(dataset, dataset.split)
             if not _has_keys_of_one_draw(dataset.train):
-                keys += history.keys[: history.count]
+                keys += history.keys[:count]
             return f"inputs:{keys_checksum(keys)}"
     return ""
 
 
 def _has_keys_of_one_draw(part: Samples) -> bool:
-    """Return whether the keys of a large Dataset depend on how the seed has augmented its first sample."""
-    return isinstance(part, TreeSamples) and part.index_keys() is not None and part.draws_at_random()
+    """Return whether the keys come from the first sample alone, as the run's seed may have augmented it."""
+    return isinstance(part, TreeSamples) and part.is_tree and part.index_keys() is not None
 
 
-def _hash_targets(dataset: DataSet, count: int) -> Keys:
-    """Return a hash of the target of each sample that the run uses, in the order before the split; otherwise 0."""
+def _hash_targets(dataset: DataSet, split: Split) -> Keys:
+    """Return a hash of the target of each sample that is read, in the order before the split; otherwise 0."""
+    count = split.samples
     keys = np.zeros(count, np.uint64)
-    if dataset.split is None:
-        return keys
-    for part, positions in zip(dataset.parts().values(), dataset.split.indices, strict=True):
+    for part, positions in zip(dataset.parts().values(), split.indices, strict=True):
         index = np.asarray(positions, np.int64)
         if not len(part):
             continue

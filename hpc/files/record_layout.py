@@ -135,7 +135,8 @@ ATTRIBUTES: Final = {
     "samples_checksum": Field(
         str,
         "`KIND:CHECKSUM` of all samples before the split: of the files of images, or of the inputs and targets that "
-        "a data function returns, unless that is a stream or the run leaves some out. Other records lack it.",
+        "a data function returns, unless that is a stream or the run leaves some out. Of a large Dataset, it "
+        "covers at most one input. Other records lack it.",
     ),
     "last_correction": Field(
         int,

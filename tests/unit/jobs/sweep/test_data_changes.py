@@ -15,8 +15,12 @@ from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.tables import group_table
 from structlearn.hpc.code_copy import data_checksums
 from structlearn.hpc.code_copy.data_checksums import data_checksum
+from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.loading import resolve_config
+from structlearn.hpc.run import train_run
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.whole_scores import score_other_models
 from structlearn.jobs.clusters import backends
 from structlearn.jobs.commands.collect import collect_sweep
@@ -42,6 +46,9 @@ def named(path):
 def unseen():
     return labelled(np.random.default_rng(int(os.environ["DATA_VERSION"])).random((60, 2)))
 
+def grown():
+    return labelled(np.random.default_rng(0).random((60 + 10 * int(os.environ["DATA_VERSION"]), 2)))
+
 def relabelled():
     return np.random.default_rng(0).random((60, 2), "float32"), (np.arange(60) + int(os.environ["DATA_VERSION"])) % 2
 
@@ -57,7 +64,7 @@ def measured(form):
 def drawn():
     return labelled(np.random.rand(60, 2))
 
-def flipped():
+def flipped(probability, as_pairs=False):
     import torch
 
     class Flipped(torch.utils.data.Dataset):
@@ -66,7 +73,8 @@ def flipped():
 
         def __getitem__(self, index):
             inputs = torch.tensor([index / 20_000, -1.0])
-            return {"x": inputs.flip(0) if torch.rand(()) < 0.5 else inputs, "labels": index % 2}
+            inputs = inputs.flip(0) if torch.rand(()) < probability else inputs
+            return (inputs, index % 2) if as_pairs else {"x": inputs, "labels": index % 2}
 
     return Flipped()
 
@@ -187,6 +195,18 @@ def test_samples_that_change_without_a_file_are_not_averaged(function, options, 
         averaged_seeds()
 
 
+def test_a_run_whose_function_returns_more_samples_refuses_to_resume(monkeypatch):
+    def train(epochs):
+        config = resolve_config(TRAINING | {"run_dir": "run", "epochs": epochs, "data": {"name": "own_data:grown"}})
+        return train_run(config, SingleProcess(), StopRequest(), progress="none", as_json=False)
+
+    monkeypatch.setenv("DATA_VERSION", "0")
+    assert train(1) == 0
+    monkeypatch.setenv("DATA_VERSION", "1")
+    with pytest.raises(ConfigError, match="samples are not those"):
+        train(2)
+
+
 def draw_images(version):
     generator = np.random.default_rng(version)
     for label, number in np.ndindex(2, 20):
@@ -218,9 +238,13 @@ def test_folds_that_the_seeds_take_in_turn_are_one_version(monkeypatch):
     assert averaged_seeds() == [3]
 
 
-@pytest.mark.parametrize("function", ["flipped", "sharded"])
-def test_a_draw_with_few_outcomes_gives_no_seed_a_version_of_its_own(function):
-    data = {"name": f"own_data:{function}", "batch_size": 100}
+@pytest.mark.parametrize(
+    ("function", "options"),
+    [("flipped", {"probability": 0.5}), ("flipped", {"probability": 0.01, "as_pairs": True}), ("sharded", {})],
+    ids=["dicts", "rare flips", "shards"],
+)
+def test_a_draw_with_few_outcomes_gives_no_seed_a_version_of_its_own(function, options):
+    data = {"name": f"own_data:{function}", "batch_size": 100, **options}
     submit({"data": data, "steps": 2, "model": TRAINING["model"], "optimizer": TRAINING["optimizer"]}, 3)
     assert averaged_seeds() == [3]
     assert analysis.load("runs").sources["samples_checksum"].nunique() == 1
