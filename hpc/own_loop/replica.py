@@ -351,12 +351,14 @@ class Replica(UserLoop):
         is_new_in_mid_training = unchanged is not None or (is_whole and not self._keeps_own_weights)
         if not is_new_in_mid_training or average is None:
             return
+        changed = [name for name, _ in self.model.named_parameters() if name not in names]
+        if self.evaluation is not None:
+            self.evaluation.after_load(changed, is_whole=is_whole)
         if average.in_optimizer:
             for name, lead in average.leads().items():
                 if name not in names:  # the merged average belongs to the weights that are replaced
                     lead.zero_()
         else:
-            changed = [name for name, _ in self.model.named_parameters() if name not in names]
             average.after_load(changed, is_whole=is_whole)
 
     def _adopt_weights_of_other_rank(self) -> None:

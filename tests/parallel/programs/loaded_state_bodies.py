@@ -192,6 +192,8 @@ def body_a_model_that_is_reloaded_right_after_a_resume_is_the_result():
             run.model.load_state_dict(best.state_dict())
         run.finish()
         torch.testing.assert_close(run.model[0].weight, best[0].weight, msg=f"{exchange}, {method}")
+        if method.key == "optimizer":  # the others recompute the statistics on `batches`
+            torch.testing.assert_close(run.model.state_dict(), best.state_dict(), msg=str(exchange))
 
 
 def body_a_load_that_replaces_many_steps_warns():
