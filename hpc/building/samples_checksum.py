@@ -1,6 +1,7 @@
 """A checksum of all of a run's samples, by which tables find a change of the data that no file's checksum shows.
 
 Of a large Dataset, it covers only the classes or some targets, and the first input if the samples are plain pairs.
+It covers no input of a Dataset with a random generator of its own.
 The seed may draw a function's samples, so tables take these for changed only once two seeds have had the same ones.
 Whatever the seed may choose among few outcomes must therefore stay out, or two seeds would agree by chance.
 """
@@ -17,6 +18,7 @@ from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data import DataSet
 from structlearn.hpc.data.dataset import Samples, TensorSamples
 from structlearn.hpc.data.reading.lazy_rows import row_blocks
+from structlearn.hpc.data.reading.own_generators import find_own_generators
 from structlearn.hpc.data.sample_hashing import Keys, hash_rows
 from structlearn.hpc.data.sample_history import SampleRole
 from structlearn.hpc.data.stratified_sampling import Split
@@ -41,7 +43,7 @@ def samples_checksum(config: Config, dataset: DataSet) -> str:
         count = dataset.split.samples  # if it has changed, the resume is refused later
         if history and history.count == count and (history.roles[:count] != SampleRole.UNUSED).all():
             keys = _hash_targets(dataset, dataset.split)
-            if not _has_keys_of_one_draw(dataset.train):
+            if not _has_keys_of_one_draw(dataset.train) and not any(map(_has_own_generator, dataset.parts().values())):
                 keys += history.keys[:count]
             return f"inputs:{keys_checksum(keys)}"
     return ""
@@ -50,6 +52,11 @@ def samples_checksum(config: Config, dataset: DataSet) -> str:
 def _has_keys_of_one_draw(part: Samples) -> bool:
     """Return whether the keys come from the first sample alone, as the run's seed may have augmented it."""
     return isinstance(part, TreeSamples) and part.is_tree and part.index_keys() is not None
+
+
+def _has_own_generator(part: Samples) -> bool:
+    """Return whether a Dataset has a generator that nothing seeds while its inputs are hashed."""
+    return isinstance(part, TreeSamples) and not part.in_memory and bool(find_own_generators(part.dataset))
 
 
 def _hash_targets(dataset: DataSet, split: Split) -> Keys:

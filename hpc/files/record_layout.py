@@ -136,7 +136,7 @@ ATTRIBUTES: Final = {
         str,
         "`KIND:CHECKSUM` of all samples before the split: of the files of images, or of the inputs and targets that "
         "a data function returns, unless that is a stream or the run leaves some out. Of a large Dataset, it "
-        "covers at most one input. Other records lack it.",
+        "covers at most one input, and none of a Dataset with its own random generator. Other records lack it.",
     ),
     "last_correction": Field(
         int,

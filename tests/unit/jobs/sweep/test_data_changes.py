@@ -64,8 +64,10 @@ def measured(form):
 def drawn():
     return labelled(np.random.rand(60, 2))
 
-def flipped(probability, as_pairs=False):
+def flipped(probability, as_pairs=False, has_generator=False):
     import torch
+
+    draw = np.random.default_rng(np.random.randint(2**31)).random if has_generator else lambda: torch.rand(())
 
     class Flipped(torch.utils.data.Dataset):
         def __len__(self):
@@ -73,7 +75,7 @@ def flipped(probability, as_pairs=False):
 
         def __getitem__(self, index):
             inputs = torch.tensor([index / 20_000, -1.0])
-            inputs = inputs.flip(0) if torch.rand(()) < probability else inputs
+            inputs = inputs.flip(0) if draw() < probability else inputs
             return (inputs, index % 2) if as_pairs else {"x": inputs, "labels": index % 2}
 
     return Flipped()
@@ -240,8 +242,13 @@ def test_folds_that_the_seeds_take_in_turn_are_one_version(monkeypatch):
 
 @pytest.mark.parametrize(
     ("function", "options"),
-    [("flipped", {"probability": 0.5}), ("flipped", {"probability": 0.01, "as_pairs": True}), ("sharded", {})],
-    ids=["dicts", "rare flips", "shards"],
+    [
+        ("flipped", {"probability": 0.5}),
+        ("flipped", {"probability": 0.01, "as_pairs": True}),
+        ("flipped", {"probability": 0.02, "as_pairs": True, "has_generator": True}),
+        ("sharded", {}),
+    ],
+    ids=["dicts", "rare flips", "own generator", "shards"],
 )
 def test_a_draw_with_few_outcomes_gives_no_seed_a_version_of_its_own(function, options):
     data = {"name": f"own_data:{function}", "batch_size": 100, **options}
