@@ -38,7 +38,7 @@ class OneLineReplica(Replica):
     own_steps = 0
     _placement: dict[str, tuple[torch.device, torch.dtype]]
     _trained: Sequence[torch.Tensor] = ()
-    """The parameters that were not frozen in the last step."""
+    """The parameters that were not frozen in the last step, or at a later resume."""
 
     def build_exchange(self, comm: Communicator, schedule: PauseSchedule) -> Exchange:
         """Return the exchange for the model as the script has left it since its line. Collective."""
@@ -62,9 +62,27 @@ class OneLineReplica(Replica):
         """Start the exchange first, if it is suspended."""
         self.wake()
         super().before_methods()
+        self._note_trained()
+
+    def _note_trained(self) -> None:
         assert self.core.active_optimizer is not None
         held = held_parameters(self.core.active_optimizer)
         self._trained = [parameter for parameter in held if parameter.requires_grad]
+
+    @property
+    def has_trained_parameters(self) -> bool:
+        """Whether the last step, or a later resume, found any parameter that was not frozen."""
+        return bool(self._trained)
+
+    @contextmanager
+    def unfrozen(self) -> Iterator[None]:
+        """Undo any freezing since the last step or resume within the block."""
+        frozen = [parameter for parameter in self._trained if not parameter.requires_grad]
+        for parameter in frozen:
+            parameter.requires_grad_()
+        yield
+        for parameter in frozen:
+            parameter.requires_grad_(False)
 
     def wake(self) -> None:
         """Start a suspended exchange, on the model's present device. Collective."""
@@ -107,6 +125,7 @@ class OneLineReplica(Replica):
             yield
         if steps is not None:
             self.own_steps = steps
+            self._note_trained()
 
 
 class OneLineTraining(DistributedTraining):
@@ -175,9 +194,22 @@ class OneLineTraining(DistributedTraining):
 
     def finish(self) -> None:
         """Give all ranks the final model, and end the exchange for good. Collective."""
-        if not self._loop.is_finished:
+        if self._loop.is_finished:
+            return
+        if self._has_resumed_without_consensus:
+            with self._loop.unfrozen():
+                self._loop.wake()
+                self._take_final_model()
+        else:
             self._take_final_model()
-            self._leave()
+        self._leave()
+
+    @property
+    def _has_resumed_without_consensus(self) -> bool:
+        """Whether this rank has loaded a state from mid-training, and no step has started the exchange since."""
+        assert self._group is not None
+        is_mid_training = self._loop.own_steps not in {0, self._last_step} and self._loop.has_trained_parameters
+        return self.world_size > 1 and self._group.is_suspended and is_mid_training
 
     def _leave_at_exit(self) -> None:
         assert self._group is not None

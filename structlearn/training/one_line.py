@@ -64,6 +64,7 @@ def optimizer(
     - torch.distributed.checkpoint resumes `auto` and `schedule_free`, sharded or not. To load an unsharded checkpoint
       into shards, give it ``planner=DefaultLoadPlanner(allow_partial_load=True)``.
     - With an exchange, like `gossip`, the ranks hold one model after `steps`; see :class:`DistributedTraining`.
+      Weights that a rank loads after that last step stay on it, as in a plain loop, unless more steps follow.
     - Methods that replace layers, change the loss, or need data or validation scores are refused. So are `ema` and
       `swa`: `auto` averages the weights itself. They work with :func:`prepare`.
 

@@ -19,6 +19,7 @@ CUSTOM_EXCHANGES = Path(__file__).parents[2] / "examples" / "methods"
         "body_of_two_loads_before_a_call_the_later_one_counts",
         "body_a_reloaded_model_outlasts_the_changes_of_a_rank_that_is_behind",
         "body_a_model_that_is_reloaded_right_after_a_resume_is_the_result",
+        "body_closing_right_after_a_resume_gives_the_final_model",
         "body_a_load_that_replaces_many_steps_warns",
         "body_rates_and_averages_follow_what_rank_0_loads",
         "body_ranks_that_resume_keep_their_own_states",

@@ -196,6 +196,41 @@ def body_a_model_that_is_reloaded_right_after_a_resume_is_the_result():
             torch.testing.assert_close(run.model.state_dict(), best.state_dict(), msg=str(exchange))
 
 
+def body_closing_right_after_a_resume_gives_the_final_model():
+    def closed(methods, steps, *, resumed_from=None, reloads=None, freezes=False):
+        with script():
+            model = network()
+            own = [torch.optim.SGD(model.parameters(), 0.1) if each == "sgd" else each for each in methods]
+            optimizer = structlearn.optimizer(model, *own, steps=steps)
+            if resumed_from is None:
+                train(model, optimizer, range(10))
+            else:
+                model.load_state_dict(resumed_from[0])
+                optimizer.load_state_dict(copy.deepcopy(resumed_from[1]))  # torch keeps the given tensors
+            saved = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
+            if reloads is not None and RANK == 0:
+                model.load_state_dict(reloads.state_dict())
+            model.requires_grad_(not freezes)
+            optimizer.close()
+        assert model[0].weight.requires_grad != freezes
+        assert is_same_on_all_ranks(model), (methods, steps)
+        return model, saved
+
+    best, plain = network(7), m.local_sgd(tau=4, compress="none")
+    for steps in (None, 10, 20):
+        for methods in ([plain, "sgd"], [plain]):
+            whole, saved = closed(methods, steps)
+            resumed, _ = closed(methods, steps, resumed_from=saved)
+            torch.testing.assert_close(list(resumed.parameters()), list(whole.parameters()))
+    for methods in ([m.local_sgd()], [m.gossip()], [m.gossip(), "sgd"], [RingGossip()]):
+        _, saved = closed(methods, None)
+        closed(methods, None, resumed_from=saved, freezes=True)
+        reloaded, _ = closed(methods, None, resumed_from=saved, reloads=best)
+        torch.testing.assert_close(reloaded.state_dict(), best.state_dict())
+    _, saved = closed([m.local_sgd(), m.budget(parameters=0.5)], 12)
+    closed([m.local_sgd(), m.budget(parameters=0.5)], 12, resumed_from=saved)
+
+
 def body_a_load_that_replaces_many_steps_warns():
     plain, gossip = exchanges()[3:5]
     # Gossip counts the ranks' mean number of steps.
